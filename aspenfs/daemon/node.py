@@ -182,7 +182,6 @@ class Node:
                 peers=self.peers,
                 unseal=options.unseal,
                 hooks_file=options.hooks,
-                state_directory=str(directory.path),
                 usage=self._usage,
                 directory=directory.path,
                 atime=options.atime != "noatime",

@@ -1,11 +1,12 @@
-"""Creates the trees of a mount and calls their hooks, so that the daemon needs no code for any particular
-tree.
+"""Makes the parts of all features and calls their callbacks, so that the daemon needs no code for any
+particular feature.
 """
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -13,7 +14,8 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.control.command import Command
-from aspenfs.features import TreeRecord, records
+from aspenfs.events.core.decoder import EventDecoder
+from aspenfs.features import Feature, records
 from aspenfs.features.record import Monitor, Startup
 from aspenfs.features.resources import Resources
 from aspenfs.vfs.mount import Mount
@@ -26,90 +28,113 @@ log = logging.getLogger(__name__)
 
 
 class Trees:
-    """All trees of one mount. `FileSystem` creates them by calling the factories that `makers` returns."""
+    """All features of one mount. `FileSystem` makes them by calling the factories that `makers` returns."""
 
     def __init__(self, resources: Resources) -> None:
         self._resources = resources
-        self._made: dict[str, Tree] = {}
-        self._parts: list[tuple[TreeRecord, Resources, Any]] = []
-        self._monitors: dict[str, Monitor] = {}
-        self._startups: dict[str, Startup] = {}
+        self._trees: dict[str, Tree] = {}
+        self._parts: list[tuple[Feature, Resources, Any]] = []
+        self._monitors: list[tuple[str, Monitor]] = []  # each with the prefix of its metrics
+        self._startups: list[tuple[str, Startup]] = []
         self._runs = trio.CancelScope()
         self._ended = trio.Event()
 
     def makers(self) -> Sequence[Callable[[Mount], Tree]]:
-        return [partial(self._make, record) for record in records()]
+        return [partial(self._make_tree, record) for record in records() if record.make is not None]
 
-    def _make(self, record: TreeRecord, mount: Mount) -> Tree:
-        resources = replace(self._resources, mount=mount, trees=self._made)
-        tree = self._made[record.name] = record.make(resources)
-        self._parts.append((record, resources, tree))
-        if record.monitor is not None:
-            self._monitors[record.name] = record.monitor(resources, tree)
-        if record.startup is not None and (startup := record.startup(resources, tree)) is not None:
-            self._startups[record.name] = startup
+    def _make_tree(self, record: Feature, mount: Mount) -> Tree:
+        """Makes a feature's tree, and then the features without a tree that follow it in the list."""
+        tree: Tree = self._make(record, mount)
+        self._trees[tree.name] = tree
+        for follower in takewhile(lambda one: one.make is None, records()[len(self._parts) :]):
+            self._make(follower, Mount())
         return tree
 
-    # --- what the trees contribute ---
+    def _make(self, record: Feature, mount: Mount) -> Any:
+        required = [part for one, _, part in self._parts if one.name in record.requires]
+        resources = replace(
+            self._resources, mount=mount, trees=self._trees, required=required, decoders=self._decoders
+        )
+        make = record.make or record.make_service
+        part = None if make is None else make(resources)
+        self._parts.append((record, resources, part))
+        prefix = record.metric_prefix or record.name
+        if record.monitor is not None:
+            self._monitors.append((prefix, record.monitor(resources, part)))
+        if record.startup is not None and (startup := record.startup(resources, part)) is not None:
+            self._startups.append((prefix, startup))
+        return part
+
+    def _decoders(self) -> Sequence[EventDecoder]:
+        late = [record.name for record in records()[len(self._parts) :] if record.events is not None]
+        assert not late, f"{late[0]} has events, so it must come before status in the list of features"
+        return [record.events(*rest) for record, *rest in self._parts if record.events is not None]
+
+    # --- what the features contribute ---
 
     def control(self) -> Sequence[Mapping[str, Command]]:
-        """Returns the control socket methods of all trees."""
+        """Returns the control socket methods of all features."""
         return [record.control(*rest) for record, *rest in self._parts if record.control is not None]
 
     def routes(self) -> "Sequence[BaseRoute]":
-        """Returns the HTTP routes of all trees."""
-        return [
+        """Returns the HTTP routes of all features."""
+        routes = [
             route
             for record, *rest in self._parts
             if record.routes is not None
             for route in record.routes(*rest)
         ]
+        return routes + [
+            record.fallback_route(resources)
+            for record, resources, _ in self._parts
+            if record.fallback_route is not None
+        ]
 
     def figures(self) -> Mapping[str, int]:
         return {
-            f"{record.name}_{name}": figure
-            for record, _, tree in self._parts
+            f"{record.metric_prefix or record.name}_{name}": figure
+            for record, _, part in self._parts
             if record.figures is not None
-            for name, figure in record.figures(tree).items()
+            for name, figure in record.figures(part).items()
         } | {
-            f"{tree}_{name}": figure
-            for tree, startup in self._startups.items()
+            f"{prefix}_{name}": figure
+            for prefix, startup in self._startups
             for name, figure in startup.figures().items()
         }
 
     def problems(self) -> Sequence[ClusterProblem]:
-        failed = [problem for startup in self._startups.values() if (problem := startup.problem())]
+        failed = [problem for _, startup in self._startups if (problem := startup.problem())]
         return failed + [
             problem
-            for record, _, tree in self._parts
+            for record, _, part in self._parts
             if record.problems is not None
-            for problem in record.problems(tree)
+            for problem in record.problems(part)
         ]
 
     def warnings(self) -> Sequence[ClusterProblem]:
-        return [warning for monitor in self._monitors.values() for warning in monitor.warnings()]
+        return [warning for _, monitor in self._monitors for warning in monitor.warnings()]
 
     def series(self) -> Mapping[str, float]:
         return {
-            f"{tree}_{name}": value
-            for tree, monitor in self._monitors.items()
+            f"{prefix}_{name}": value
+            for prefix, monitor in self._monitors
             for name, value in monitor.series().items()
         }
 
     # --- around the mount ---
 
     async def begin(self) -> None:
-        """Runs each tree's `begin` hook, before anything is served."""
+        """Runs each feature's `begin` callback, before anything is served."""
         for record, *rest in self._parts:
             if record.begin is not None:
                 await record.begin(*rest)
 
     async def run(self) -> None:
-        """Runs the trees' background tasks until `end` is called or the task is cancelled."""
+        """Runs the features' background tasks until `end` is called or the task is cancelled."""
         try:
             with self._runs:
                 async with trio.open_nursery() as nursery:
-                    for startup in self._startups.values():
+                    for _, startup in self._startups:
                         nursery.start_soon(startup.run)
                     for record, *rest in self._parts:
                         if record.run is not None:
@@ -118,11 +143,11 @@ class Trees:
             self._ended.set()
 
     async def ready(self) -> Sequence[str]:
-        """Waits for the trees' startup work and returns its warnings. `run` must be running."""
-        return [warning for startup in self._startups.values() if (warning := await startup.ready())]
+        """Waits for the features' startup work and returns its warnings. `run` must be running."""
+        return [warning for _, startup in self._startups if (warning := await startup.ready())]
 
     async def end(self) -> None:
-        """Stops `run` after the unmount, then calls each tree's `end` hook.
+        """Stops `run` after the unmount, then calls each feature's `end` callback.
 
         Raises SyncFailed. Other errors are logged, and the unfinished work is left to the next start.
         """
@@ -135,4 +160,4 @@ class Trees:
                 except errors.SyncFailed:
                     raise  # nothing may be built upon what was written
                 except Exception:
-                    log.exception("%s/: left to the next start", record.name)
+                    log.exception("%s: left to the next start", record.name)

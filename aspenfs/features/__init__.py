@@ -1,8 +1,8 @@
-"""The trees of a mount: one record says everything about each (docs/dev/adding-a-tree.md).
+"""The features: a folder for each, and in its `feature.py` one record (docs/dev/adding-a-tree.md).
 
-Belongs here: the list of records. The daemon, the control socket, the `aspen` command, `aspen check` and
-the figures loop over it. A record's module is imported by its name, so that this package stays quick to
-import, and a record can name its command without importing it.
+Belongs here: the list of features. The daemon, the control socket, the `aspen` command, `aspen check` and
+the metrics loop over their records. Each start of `aspen` imports every `feature.py`, so those import the
+rest of their feature inside functions.
 """
 
 import functools
@@ -10,22 +10,31 @@ import importlib
 from collections.abc import Sequence
 from typing import Final
 
-from aspenfs.features.record import TreeRecord
+from aspenfs.features.record import Feature
 
-# In the order in which the root directory lists them. Each module has its record as `TREE`.
+# In the order in which they are made, and in which the root directory lists their trees.
 MODULES: Final = (
     "aspenfs.features.files.feature",
     "aspenfs.features.kv.feature",
     "aspenfs.features.secrets.feature",
+    "aspenfs.features.site.feature",
     "aspenfs.features.forge.feature",
     "aspenfs.features.topics.feature",
     "aspenfs.features.status.feature",
+    "aspenfs.features.hooks.feature",
 )
 
 
 @functools.cache
-def records() -> Sequence[TreeRecord]:
-    return tuple(importlib.import_module(module).TREE for module in MODULES)
+def records() -> Sequence[Feature]:
+    """Returns the records of all features. Raises ValueError if one comes before one that it requires."""
+    found: dict[str, Feature] = {}
+    for module in map(importlib.import_module, MODULES):
+        record = getattr(module, "FEATURE", None) or module.TREE  # its name in release 0.2.0
+        if missing := [name for name in record.requires if name not in found]:
+            raise ValueError(f"{record.name} requires {missing[0]}, which must come before it in MODULES")
+        found[record.name] = record
+    return tuple(found.values())
 
 
-__all__ = ["TreeRecord", "records"]
+__all__ = ["Feature", "records"]

@@ -1,4 +1,4 @@
-"""TreeRecord: what the rest of aspenfs needs to know of one tree."""
+"""The record in which a feature declares all that the rest of aspenfs needs to know of it."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ class Startup(Protocol):
     """Work that the mount waits for before it is reported as ready."""
 
     async def run(self) -> None:
-        """Beside the mount, as `TreeRecord.run`; it may go on after `ready` has returned."""
+        """Runs beside the mount, like `Feature.run`. It may go on after `ready` has returned."""
 
     async def ready(self) -> str:
         """Returns within a bounded time, with a warning for the user who mounts, or with ""."""
 
     def problem(self) -> ClusterProblem | None:
-        """Its failure, for `aspen status`."""
+        """Returns its failure, for `aspen status`."""
 
     def figures(self) -> Mapping[str, int]:
-        """As `TreeRecord.figures`."""
+        """Returns numbers like those of `Feature.figures`."""
 
 
 class Monitor(Protocol):
-    """What a tree reports only on request, because that may take a walk over its rows."""
+    """What a feature reports only on request, because that may take a walk over its rows."""
 
     def warnings(self) -> Sequence[ClusterProblem]:
         """What needs attention although the node is healthy, for `aspen status`: a few, however many rows."""
@@ -45,11 +45,13 @@ class Monitor(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TreeRecord:
-    """`name` is that of its directory in the mount, and of its part in findings and figures.
+class Feature:
+    """Declares one feature. `name` is that of its folder, and labels its findings in `aspen check`.
 
-    `make` gives the tree itself. Its class names its keyspaces (`Tree.keyspaces`), and `Tree.origin` marks
-    the changes that come through the mount.
+    `requires` names the features that this one may import, and whose parts `Resources.part` returns.
+
+    A feature's *part* is the object that the callbacks below receive. `make` builds it if it is a tree, whose
+    class names its directory and keyspaces. A feature without a tree may build one with `make_service`.
 
     `chunks`: for each keyspace whose rows name chunks, which ones. A transaction that names a chunk counts it
     too (`chunks/core/references.py`): that brings it to a majority of the nodes before the commit, and keeps
@@ -60,21 +62,25 @@ class TreeRecord:
 
     `commands`: sub-commands of `aspen`, as in `cli/aspen.py`: name -> (module, attribute, short help).
     `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
+    `fallback_route`: is tried after the routes of all features.
     `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
     `end`: work that is left then. `startup`: work that the mount waits for, if this mount has any.
-    `check`: what is wrong in a state that stands still. `problems`: what is wrong with the tree on this node,
+    `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
-    `monitor`: warnings, and metrics with labels.
-    `events`: turns changes of its rows into events; the tree must come before cluster/ in the list.
+    `monitor`: warnings, and metrics with labels. `metric_prefix`: begins their names, in place of `name`.
+    `events`: turns changes of its rows into events; the feature must come before `status` in the list.
     """
 
     name: str
-    make: Callable[[Resources], Tree]
+    requires: Sequence[str] = ()
+    make: Callable[[Resources], Tree] | None = None
+    make_service: Callable[[Resources], object] | None = None
     chunks: Mapping[bytes, ChunksOf] = field(default_factory=dict)
     essential: Callable[[], Sequence[bytes]] = tuple
     commands: Mapping[str, tuple[str, str, str]] = field(default_factory=dict)
     control: Callable[[Resources, Any], Mapping[str, Command]] | None = None
     routes: Callable[[Resources, Any], Sequence[BaseRoute]] | None = None
+    fallback_route: Callable[[Resources], BaseRoute] | None = None
     begin: Callable[[Resources, Any], Awaitable[None]] | None = None
     run: Callable[[Resources, Any], Awaitable[None]] | None = None
     end: Callable[[Resources, Any], Awaitable[None]] | None = None
@@ -84,3 +90,4 @@ class TreeRecord:
     problems: Callable[[Any], Sequence[ClusterProblem]] | None = None
     events: Callable[[Resources, Any], EventDecoder] | None = None
     figures: Callable[[Any], Mapping[str, int]] | None = None
+    metric_prefix: str = ""

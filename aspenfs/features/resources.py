@@ -1,22 +1,25 @@
-"""Views: what a mount can show, one module a tree. `aspenfs/features/` lists them."""
+"""What the daemon gives to each feature."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
+from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features.files.core.volume import Tasks, Volume
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree, Usage
 
+T = TypeVar("T")
+
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """What a tree gets to stand on."""
+    """The parts of the node that a feature may use, and the settings of the mount."""
 
     store: Store
     chunks: RefcountedChunks
@@ -24,9 +27,13 @@ class Resources:
     clock: Clock
     status: Callable[[], Mapping[str, Any]]  # see status/tree/tree.py
     usage: Callable[[], Usage]  # of the disk under the state directory
-    directory: Path  # of the state: for a tree that keeps files of this node alone
+    directory: Path  # of the state: for a feature that keeps files of this node alone
     mount: Mount = field(default_factory=Mount)  # what the kernel has cached of the tree, and how to drop it
-    trees: Mapping[str, Tree] = field(default_factory=dict)  # those made before this one, by name
+    trees: Mapping[str, Tree] = field(
+        default_factory=dict
+    )  # those made before, by the name of their directory
+    required: Sequence[object] = ()  # the parts of the features in `Feature.requires`
+    decoders: Callable[[], Sequence[EventDecoder]] = tuple  # makes those of all features
     metrics: Callable[[], Mapping[str, Any]] | None = None  # more than the status has
     atime: bool = True  # reads move access times
     sync: bool = False  # -o sync: each call returns after its change is committed
@@ -38,8 +45,14 @@ class Resources:
     peers: PeerCallbacks | None = None  # asking other nodes
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks_file: str = ""  # says what hooks may do on this host
-    state_directory: str = ""  # of this node, on its disk
     cluster: str = ""  # its name, a slash, and its id in hex
     release: str = ""  # that this node runs
     # Leader and members, as this node sees them.
     view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {})
+
+    def part(self, kind: type[T]) -> T:
+        """Returns the tree or service of a required feature, by its class. Raises LookupError."""
+        for part in self.required:
+            if isinstance(part, kind):
+                return part
+        raise LookupError(f"no feature in `requires` has a {kind.__name__}")

@@ -10,7 +10,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.daemon import trees
-from aspenfs.features import TreeRecord
+from aspenfs.features import Feature
 from aspenfs.features.resources import Resources
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import Tree
@@ -26,7 +26,7 @@ def named(name: str, resources: Resources) -> Tree:
     return Named(name)
 
 
-def mounted(monkeypatch: pytest.MonkeyPatch, *records: TreeRecord) -> trees.Trees:
+def mounted(monkeypatch: pytest.MonkeyPatch, *records: Feature) -> trees.Trees:
     monkeypatch.setattr(trees, "records", lambda: records)
     setup = Setup()
     made = trees.Trees(
@@ -52,7 +52,7 @@ def test_a_tree_gets_those_made_before_it_and_a_mount_of_its_own(monkeypatch: py
         return Named("ab"[len(got) - 1])
 
     async def main() -> None:
-        mounted(monkeypatch, TreeRecord(name="a", make=make), TreeRecord(name="b", make=make))
+        mounted(monkeypatch, Feature(name="a", make=make), Feature(name="b", make=make))
 
     trio.run(main)
     assert got == [([], 1 << 48 | 5), (["a"], 2 << 48 | 5)]
@@ -77,7 +77,7 @@ def test_the_end_of_a_tree_comes_after_its_work_and_in_spite_of_other_trees(
             raise errors.Conflict("not now")
 
     async def main() -> None:
-        records = [TreeRecord(name=name, make=partial(named, name), run=run, end=end) for name in "ab"]
+        records = [Feature(name=name, make=partial(named, name), run=run, end=end) for name in "ab"]
         made = mounted(monkeypatch, *records)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(made.run)
@@ -87,7 +87,7 @@ def test_the_end_of_a_tree_comes_after_its_work_and_in_spite_of_other_trees(
     trio.run(main)
     assert sorted(steps[:2]) == ["run a", "run b"]
     assert steps[2:] == ["end a", "end b"]
-    assert "a/: left to the next start" in caplog.text
+    assert "a: left to the next start" in caplog.text
 
 
 def test_no_further_tree_ends_after_a_failed_sync(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ def test_no_further_tree_ends_after_a_failed_sync(monkeypatch: pytest.MonkeyPatc
 
     async def main() -> None:
         made = mounted(
-            monkeypatch, *(TreeRecord(name=name, make=partial(named, name), end=end) for name in "ab")
+            monkeypatch, *(Feature(name=name, make=partial(named, name), end=end) for name in "ab")
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(made.run)
@@ -104,3 +104,36 @@ def test_no_further_tree_ends_after_a_failed_sync(monkeypatch: pytest.MonkeyPatc
 
     trio.run(main)
     end.assert_awaited_once()
+
+
+def test_a_feature_gets_the_parts_of_those_that_it_requires_and_no_others(monkeypatch):
+    def service(resources):
+        with pytest.raises(LookupError, match="Named"):
+            resources.part(Named)
+        return "service"
+
+    async def main():
+        return mounted(
+            monkeypatch,
+            Feature(name="a", make=partial(named, "a")),
+            Feature(name="b", make_service=service, figures=lambda part: {part: 1}, metric_prefix="x"),
+            Feature(
+                name="c",
+                requires=("a", "b"),
+                make=lambda resources: Named(f"{resources.part(Named).name}_{resources.part(str)}"),
+                figures=lambda tree: {tree.name: 2},
+            ),
+        )
+
+    assert trio.run(main).figures() == {"x_service": 1, "c_a_service": 2}
+
+
+def test_a_fallback_route_comes_after_the_routes_of_later_features(monkeypatch):
+    async def main():
+        return mounted(
+            monkeypatch,
+            Feature(name="a", make=partial(named, "a"), fallback_route=lambda _: "pages"),
+            Feature(name="b", routes=lambda *_: ["git"]),
+        )
+
+    assert trio.run(main).routes() == ["git", "pages"]

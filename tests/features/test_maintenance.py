@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.features import TreeRecord
+from aspenfs.features import Feature
 from aspenfs.features.secrets import feature
 from aspenfs.features.secrets.service.audit.trail import AuditTrail
 from aspenfs.features.topics import feature as topics
@@ -17,16 +17,21 @@ from aspenfs.features.topics import feature as topics
     ("record", "work", "error", "pause_s"),
     [
         (
-            feature.TREE,
+            feature.FEATURE,
             "aspenfs.features.secrets.core.maintenance.SecretsMaintenance.take_turn",
             errors.NoQuorum("cut off"),
             feature.LOOK_S,
         ),
-        (topics.TREE, "aspenfs.features.topics.core.maintenance.TopicMaintenance.run", KeyError("a bug"), 60),
+        (
+            topics.FEATURE,
+            "aspenfs.features.topics.core.maintenance.TopicMaintenance.run",
+            KeyError("a bug"),
+            60,
+        ),
     ],
 )
 def test_upkeep_outlives_a_failure(
-    record: TreeRecord, work: str, error: Exception, pause_s: float, caplog: pytest.LogCaptureFixture
+    record: Feature, work: str, error: Exception, pause_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     began_s: list[float] = []
 

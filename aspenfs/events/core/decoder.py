@@ -1,4 +1,4 @@
-"""The interface by which a tree turns the changes of its rows into events (`TreeRecord.events`)."""
+"""The interface by which a tree turns the changes of its rows into events (`Feature.events`)."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aspenfs.features.record import TreeRecord
+from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
     from aspenfs.control.command import Command
@@ -66,7 +66,7 @@ def _events(resources: Resources, tree: FilesTree) -> EventDecoder:
 
 
 # The chunks that its extents name are counted and checked by `core/check.py`, for all trees.
-TREE: Final = TreeRecord(
+FEATURE: Final = Feature(
     name="files",
     make=_make,
     events=_events,

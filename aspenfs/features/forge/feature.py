@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.forge.core.rows import KEYSPACE, chunks_of
-from aspenfs.features.record import TreeRecord
+from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -23,8 +23,6 @@ TIDY_S: Final = 60  # between two looks for what killed pushes have left
 
 
 def _make(resources: Resources) -> ForgeTree:
-    from pathlib import Path
-
     from aspenfs.features.forge.core.repositories import Forge
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
@@ -32,13 +30,12 @@ def _make(resources: Resources) -> ForgeTree:
     from aspenfs.features.forge.tree.tree import ForgeTree
     from aspenfs.host.system import SystemEntropy
 
-    assert resources.state_directory, "it has a directory of its own there, which is emptied"
     store = resources.store
 
     def host_name() -> str:
         return resources.node_names().get(store.node_id, "")
 
-    host = GitHost(Path(resources.state_directory) / "forge")
+    host = GitHost(resources.directory / "forge")
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
     forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
     store.observe(forge.apply, (KEYSPACE,))
@@ -51,10 +48,8 @@ def _service(resources: Resources, tree: ForgeTree) -> ForgeService:
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.secrets.tree.tree import SecretsTree
 
-    secrets = resources.trees["secrets"]
-    assert isinstance(secrets, SecretsTree)
     assert isinstance(tree.host, GitHost)
-    return ForgeService(tree.forge, tree.host, tree.people, secrets.core, resources)
+    return ForgeService(tree.forge, tree.host, tree.people, resources.part(SecretsTree).core, resources)
 
 
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
@@ -105,8 +100,9 @@ def _events(resources: Resources, tree: ForgeTree) -> EventDecoder:
     return decoder(resources.store)
 
 
-TREE: Final = TreeRecord(
+FEATURE: Final = Feature(
     name="forge",
+    requires=("secrets", "site"),
     make=_make,
     events=_events,
     chunks={KEYSPACE: chunks_of},

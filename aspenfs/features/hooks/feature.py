@@ -1,25 +1,54 @@
-"""Assembles the tree cluster/ for the daemon: its status files, the directory hooks/, and the service that
-runs the hooks.
-"""
+"""Declares the feature hooks: the service that runs them, and their files in cluster/hooks/."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from __future__ import annotations
 
-from aspenfs.events.core.stream import EventStream
-from aspenfs.features.hooks.core.registry import HookRegistry
-from aspenfs.features.hooks.service.service import HookService
-from aspenfs.features.hooks.tree.cluster_tree import HookedClusterTree
-from aspenfs.features.hooks.tree.files import HookFiles
-from aspenfs.features.resources import Resources
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.features.record import Feature, Monitor
+
+if TYPE_CHECKING:
+    from aspenfs.control.command import Command
+    from aspenfs.features.hooks.service.service import HookService
+    from aspenfs.features.resources import Resources
 
 
-class ServedClusterTree(HookedClusterTree):
-    def __init__(
-        self, resources: Resources, locks: Callable[[], Sequence[Mapping[str, Any]]], stream: EventStream
-    ) -> None:
-        registry = HookRegistry(resources.store, stream)
-        shown = resources.clock.time_ns, resources.uid, resources.gid
-        super().__init__(
-            HookFiles(registry, *shown), resources.status, *shown, locks, stream, resources.metrics
-        )
-        self.hooks = HookService(resources, registry)
+def _make_service(resources: Resources) -> HookService:
+    from aspenfs.features.hooks.core.registry import HookRegistry
+    from aspenfs.features.hooks.service.service import HookService
+    from aspenfs.features.hooks.tree.files import HookFiles
+    from aspenfs.features.status.tree.tree import ClusterTree
+
+    cluster = resources.part(ClusterTree)
+    registry = HookRegistry(resources.store, cluster.stream)
+    cluster.attach(b"hooks", HookFiles(registry, resources.clock.time_ns, resources.uid, resources.gid))
+    return HookService(resources, registry)
+
+
+def _control(resources: Resources, hooks: HookService) -> Mapping[str, Command]:
+    from aspenfs.features.hooks.service.rpc import HookControl
+
+    return HookControl(hooks).commands()
+
+
+def _monitor(resources: Resources, hooks: HookService) -> Monitor:
+    from aspenfs.features.hooks.service.monitor import HooksMonitor
+
+    return HooksMonitor(hooks.described, resources.clock)
+
+
+FEATURE: Final = Feature(
+    name="hooks",
+    requires=("secrets", "topics", "status"),
+    make_service=_make_service,
+    commands={
+        "hook": ("aspenfs.features.hooks.cli.hook", "hook", "Act on events: programs, webhooks, forwards.")
+    },
+    control=_control,
+    run=lambda resources, hooks: hooks.run(),
+    end=lambda resources, hooks: hooks.end(),
+    problems=lambda hooks: hooks.problems(),
+    figures=lambda hooks: hooks.figures(),
+    monitor=_monitor,
+    metric_prefix="cluster",
+)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from aspenfs.features.record import TreeRecord
+from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
     from aspenfs.control.command import Command
@@ -18,8 +18,6 @@ def _make(resources: Resources) -> Tree:
     from aspenfs.features.files.tree.tree import FilesTree
     from aspenfs.features.kv.tree.tree import KVTree
 
-    files = resources.trees["files"]
-    assert isinstance(files, FilesTree)
     return KVTree(
         resources.store,
         resources.clock,
@@ -27,7 +25,7 @@ def _make(resources: Resources) -> Tree:
         resources.gid,
         resources.usage,
         resources.mount,
-        files.locks,
+        resources.part(FilesTree).locks,
     )
 
 
@@ -43,8 +41,9 @@ def _events(resources: Resources, tree: Tree) -> EventDecoder:
     return DECODER
 
 
-TREE: Final = TreeRecord(
+FEATURE: Final = Feature(
     name="kv",
+    requires=("files",),
     make=_make,
     events=_events,
     commands={

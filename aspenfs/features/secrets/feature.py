@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
-from aspenfs.features.record import Monitor, Startup, TreeRecord
+from aspenfs.features.record import Feature, Monitor, Startup
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -170,7 +170,7 @@ def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
     return decoder(tree.core)
 
 
-TREE: Final = TreeRecord(
+FEATURE: Final = Feature(
     name="secrets",
     make=_make,
     events=_events,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aspenfs.features.record import Monitor, TreeRecord
+from aspenfs.features.record import Feature, Monitor
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -62,9 +62,7 @@ def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
         from aspenfs.features.secrets.tree.tree import SecretsTree
         from aspenfs.features.topics.web import pages
 
-        secrets = resources.trees["secrets"]
-        assert isinstance(secrets, SecretsTree)
-        pages.add_to(site, tree.topics, secrets.core)
+        pages.add_to(site, tree.topics, resources.part(SecretsTree).core)
 
     return [SectionRoute(add_to)]
 
@@ -108,8 +106,9 @@ def _monitor(resources: Resources, tree: TopicsTree) -> Monitor:
     return TopicsMonitor(tree.topics, resources.clock)
 
 
-TREE: Final = TreeRecord(
+FEATURE: Final = Feature(
     name="topics",
+    requires=("secrets", "site"),
     make=_make,
     chunks={b"q/": _chunks_of},
     commands={

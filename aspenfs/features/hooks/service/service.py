@@ -37,9 +37,7 @@ class HookService:
         from aspenfs.features.hooks.service.scheduler import HookScheduler
 
         if self._running is None:
-            secrets, topics = self.resources.trees["secrets"], self.resources.trees["topics"]
-            assert isinstance(secrets, SecretsTree)
-            assert isinstance(topics, TopicsTree)
+            secrets, topics = self.resources.part(SecretsTree), self.resources.part(TopicsTree)
             self._running = HookScheduler(
                 self.resources, self.registry, HookHandlers(self.resources, secrets.core, topics.topics)
             )

@@ -16,12 +16,12 @@ from aspenfs import errors
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
+from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 
-DIRECTORY: Final = 1 << 20  # its inode in cluster/; those of its files follow
 DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
 _BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
 _SUFFIX: Final = b".toml"
@@ -42,9 +42,7 @@ def _hook_of(name: bytes) -> str:
 
 
 class HookFiles:
-    """Implements the `Tree` operations for cluster/hooks/ and its files, whose inode numbers begin at
-    DIRECTORY.
-    """
+    """The `Subdirectory` of cluster/ that shows the hooks' declarations."""
 
     def __init__(self, registry: HookRegistry, time_ns: Callable[[], int], uid: int, gid: int) -> None:
         self._registry, self._store, self._time_ns, self._owner = (
@@ -53,7 +51,7 @@ class HookFiles:
             time_ns,
             (uid, gid),
         )
-        self._numbers = itertools.count(DIRECTORY + 1)
+        self._numbers = itertools.count(SUBDIRECTORY + 1)
         self._inos: dict[bytes, int] = {}
         self._names: dict[int, bytes] = {}
         self._drafts: dict[bytes, _Text] = {}
@@ -105,7 +103,7 @@ class HookFiles:
         return self.getattr(self._assign_ino(name))
 
     def getattr(self, ino: int) -> Attr:
-        if ino == DIRECTORY:  # the kernel keeps a listing while the directory's time stands still
+        if ino == SUBDIRECTORY:  # the kernel keeps a listing while the directory's time stands still
             return Attr(ino, stat.S_IFDIR | 0o755, 2, *self._owner, 0, 0, 0, *(self._time_ns(),) * 3)
         text = self._text(ino) or _Text(b"", 0)
         size = len(text.content)
@@ -115,7 +113,7 @@ class HookFiles:
 
     def open(self, ino: int, flags: int, caller: Caller) -> "OpenHookFile":
         self._check(caller)
-        if ino == DIRECTORY:
+        if ino == SUBDIRECTORY:
             raise errors.IsADirectory(ino)
         text = None if flags & os.O_TRUNC else self._text(ino)
         return OpenHookFile(self, ino, None if text is None else text.content, flags, caller.pid)

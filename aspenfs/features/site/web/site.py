@@ -47,32 +47,26 @@ Handler = Callable[[Visit], Awaitable[WebPage | Response]]
 class SiteSection(NamedTuple):
     """A feature's pages below /`name`. `package` has their templates and filters; `answer` must check the
     token.
+
+    `identify`, of one section at most, serves the whole site. It waits for a barrier, checks a visit's token
+    and sets the name of its holder. It raises AccessDenied or Sealed.
     """
 
     name: str
     title: str
     package: str
     answer: Handler
+    identify: Callable[[Visit], Awaitable[object]] | None = None
 
 
 class Site:
-    """The ASGI application that serves the pages of all sections.
+    """The ASGI application that serves the pages of all sections."""
 
-    The callback `identify` waits for a barrier, checks a visit's token and sets its name. It raises
-    AccessDenied or Sealed.
-    """
-
-    def __init__(
-        self,
-        sections: Sequence[SiteSection],
-        secrets: SecretsCore,
-        status: Callable[[], Mapping[str, Any]],
-        identify: Callable[[Visit], Awaitable[object]],
-    ) -> None:
-        self._secrets, self._status, self.identify = secrets, status, identify
+    def __init__(self, secrets: SecretsCore, status: Callable[[], Mapping[str, Any]]) -> None:
+        self._secrets, self._status = secrets, status
         self._sessions = SessionCookies(secrets.seal, secrets.clock, secrets.entropy)
         self._bodies = BodyReader()
-        self._arrange([*sections, SiteSection("cluster", "Cluster", _PACKAGE, self._cluster)])
+        self._arrange([SiteSection("cluster", "Cluster", _PACKAGE, self._cluster)])
         self._static = {name: files(_PACKAGE).joinpath("static", name).read_bytes() for name in _STATIC}
         self._edition = hashlib.sha256(b"".join(self._static.values())).hexdigest()[:12]
 
@@ -85,6 +79,13 @@ class Site:
         self._renderers = RendererPool([section.package for section in sections])
         self._menu = [(section.name, section.title) for section in sections]
         self._handlers = {section.name.encode(): section.answer for section in sections}
+        self._identify = next((section.identify for section in sections if section.identify), None)
+
+    async def identify(self, visit: Visit) -> bool:
+        """Calls `SiteSection.identify`. Returns False, with the token unchecked, if no section has one."""
+        if self._identify is not None:
+            await self._identify(visit)
+        return self._identify is not None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         visit = Visit(Request(scope))
@@ -167,8 +168,8 @@ class Site:
         if not visit.token:
             raise errors.AccessDenied("this needs a token")
         with trio.move_on_after(MAJORITY_S), suppress(errors.ClusterError):
-            await self.identify(visit)
-            return
+            if await self.identify(visit):
+                return
         await self._secrets.admit(CallerCredentials(visit.token, remote=visit.peer.remote), "cluster")
 
     async def _sign_in(self, visit: Visit) -> Response:

@@ -16,7 +16,6 @@ from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.events.service.watch_source import EventSource, item
-from aspenfs.features import records
 from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import repeat
 
@@ -26,15 +25,12 @@ _NUMBER_MAX: Final = 2**63 - 1
 
 
 def make(resources: Resources) -> EventStream:
-    """Creates the event stream, with the decoders of the other trees. Those trees must have been
-    made before.
-    """
-    decoders = [one.events(resources, resources.trees[one.name]) for one in records() if one.events]
+    """Creates the event stream, with the decoders of all features."""
     return EventStream(
         resources.store,
         resources.clock,
         resources.cluster,
-        [*decoders, cluster_events.DECODER],
+        [*resources.decoders(), cluster_events.DECODER],
         trio.lowlevel.checkpoint,
         resources.view,
     )

@@ -20,15 +20,16 @@ import json
 import os
 import stat
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.status.tree.stream_file import open_stream
-from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree
 
 Status = Mapping[str, Any]
 ROOT: Final = 1
+SUBDIRECTORY: Final = 1 << 20  # the inode of a `Subdirectory`; those of its files follow
 
 
 def as_json(status: Status) -> str:
@@ -168,10 +169,23 @@ class _RenderedFile(NamedTuple):
     made_ns: int
 
 
+class Subdirectory(Protocol):
+    """A flat, writable directory that another feature shows in cluster/. The calls are those of `Tree`."""
+
+    async def refresh(self) -> None: ...
+    def names(self) -> Sequence[bytes]: ...
+    async def lookup(self, name: bytes) -> Attr: ...
+    def getattr(self, ino: int) -> Attr: ...
+    def open(self, ino: int, flags: int, caller: Caller) -> OpenFile: ...
+    def create(self, name: bytes, flags: int, caller: Caller) -> tuple[Attr, OpenFile]: ...
+    def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr: ...
+    async def unlink(self, name: bytes, caller: Caller | None) -> None: ...
+    async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None: ...
+    def forgotten(self, ino: int) -> None: ...
+
+
 class ClusterTree(Tree):
-    """The read-only tree of status files. Inode 1 is the root; the files follow in the order of
-    their names.
-    """
+    """The tree of status files. Inode 1 is the root; the files follow in the order of their names."""
 
     name = "cluster"
     root = ROOT
@@ -197,6 +211,26 @@ class ClusterTree(Tree):
         self._uid, self._gid = uid, gid
         self._began_ns = time_ns()
         self._made: dict[int, _RenderedFile] = {}
+        self._child: Subdirectory | None = None
+        self._child_name = b""
+
+    def attach(self, name: bytes, child: Subdirectory) -> None:
+        """Adds the one subdirectory. Call it before the tree is served.
+
+        It can be entered but is not listed: everybody may read all that is listed, and `cat cluster/*` or
+        `grep -r` must not fail.
+        """
+        assert self._child is None
+        self._child_name, self._child = name, child
+
+    def _child_of(self, ino: int) -> Subdirectory | None:
+        return self._child if ino >= SUBDIRECTORY else None
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        return (0.0, 0.0) if ino > SUBDIRECTORY else None
+
+    def parent_of(self, ino: int) -> int:
+        return ROOT
 
     @property
     def stream(self) -> EventStream:
@@ -205,8 +239,12 @@ class ClusterTree(Tree):
         return self._stream
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
+        if parent == SUBDIRECTORY and self._child is not None:
+            return await self._child.lookup(name)
         if parent != ROOT:
             raise errors.NotADirectory(parent)
+        if name == self._child_name:
+            return await self.getattr(SUBDIRECTORY)
         if name == STREAM:
             return await self.getattr(_STREAM_INO)
         if name not in FILES:
@@ -214,6 +252,8 @@ class ClusterTree(Tree):
         return await self.getattr(ROOT + 1 + _NAMES.index(name))
 
     async def getattr(self, ino: int) -> Attr:
+        if child := self._child_of(ino):
+            return child.getattr(ino)
         if ino == ROOT:
             times = (self._began_ns,) * 3
             return Attr(ROOT, stat.S_IFDIR | 0o555, 2, self._uid, self._gid, 0, 0, 0, *times)
@@ -247,6 +287,8 @@ class ClusterTree(Tree):
         return {"locks": self.locks()} if name == LOCKS else self.status()
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        if child := self._child_of(ino):
+            return child.open(ino, flags, caller)
         if ino == ROOT:
             raise errors.IsADirectory(ino)
         if flags & os.O_ACCMODE != os.O_RDONLY:
@@ -257,13 +299,52 @@ class ClusterTree(Tree):
             return await open_stream(self.stream)
         return ClusterFile(self, ino)
 
+    async def prepare_listing(self, ino: int) -> None:
+        if child := self._child_of(ino):
+            await child.refresh()
+
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        if ino == SUBDIRECTORY and self._child is not None:
+            return self._child.names(), None
         if ino != ROOT:
             raise errors.NotADirectory(ino)
         return _NAMES, None
 
     def listing_version(self, ino: int) -> int | None:
-        return 0
+        return 0 if ino == ROOT else None
+
+    def forgotten(self, ino: int) -> None:
+        if child := self._child_of(ino):
+            child.forgotten(ino)
+
+    # --- changes, which only the subdirectory accepts ---
+
+    def _writable(self, *inos: int) -> Subdirectory:
+        if (child := self._child_of(min(inos))) is None:
+            raise errors.ReadOnly("read-only tree")
+        return child
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        return self._writable(parent).create(name, flags, caller)
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        return self._writable(ino).setattr(ino, wanted, caller)
+
+    async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        await self._writable(parent).unlink(name, caller)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        await self._writable(parent, new_parent).rename(name, new_name, flags, caller)
 
 
 class ClusterFile(OpenFile):

@@ -20,10 +20,11 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.rpc import forge_commands
 from aspenfs.features.forge.tree.principals import PrincipalResolver
-from aspenfs.features.forge.web.pages.section import site
+from aspenfs.features.forge.web.pages.section import add_to
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.smart.router import routes
 from aspenfs.features.site.web.renderers import RendererPool
+from aspenfs.features.site.web.site import Site
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
@@ -46,7 +47,9 @@ class Served:
         self.service = ForgeService(
             team.forge, GitHost(tmp_path / "host"), people, self.secrets.core, resources
         )
-        self._app = Router(routes(self.service), default=site(self.service))
+        site = Site(self.secrets.core, resources.status)
+        add_to(site, self.service)
+        self._app = Router(routes(self.service), default=site)
         self.answered, self.gone = trio.Event(), trio.Event()
 
     async def __call__(self, address: Any, body: Any = None, **headers: Any) -> Any:

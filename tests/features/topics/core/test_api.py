@@ -13,7 +13,7 @@ from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.maintenance import TopicMaintenance
 from aspenfs.features.topics.core.model import TopicMessage, batches
 from aspenfs.features.topics.core.waitlist import WaitingConsumer
-from aspenfs.features.topics.feature import TREE
+from aspenfs.features.topics.feature import FEATURE
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete
 from aspenfs.kv.watch import Signal
@@ -262,7 +262,7 @@ async def test_full_disk_refuses_publishes_and_lets_groups_drain(node: Node, top
     commit = node.chunks.txn
 
     async def commit_if_essential(compares: Any, then: Any, named: Any) -> Any:
-        if not all(operation[1].startswith(tuple(TREE.essential())) for operation in then):
+        if not all(operation[1].startswith(tuple(FEATURE.essential())) for operation in then):
             raise errors.NoSpace("full")
         return await commit(compares, then, named)
 

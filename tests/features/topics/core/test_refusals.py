@@ -15,7 +15,7 @@ from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.maintenance import TopicMaintenance
 from aspenfs.features.topics.core.model import TopicMessage
-from aspenfs.features.topics.feature import TREE
+from aspenfs.features.topics.feature import FEATURE
 from aspenfs.features.topics.service.rpc import topic_commands
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, NAME_BYTES_MAX, PROPOSAL_TIMEOUT_MS
@@ -216,8 +216,8 @@ def test_damage_is_reported_and_stops_no_other_topic(prefix: bytes, damage: Any,
         key, row = next(rows.under(node.store, prefix))
         await node.store.txn([], [put(key, damage(row.value)) if damage else delete(key)])
         assert words in str(list(checking.faults(node.store)))
-        assert TREE.figures is not None
-        TREE.figures(SimpleNamespace(topics=topics))  # the status must not fail
+        assert FEATURE.figures is not None
+        FEATURE.figures(SimpleNamespace(topics=topics))  # the status must not fail
         node.clock.advance_ms(1000)
         maintenance = TopicMaintenance(topics, lambda _: None)
         for _ in range(20):

@@ -15,20 +15,18 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
-    from starlette.types import ASGIApp
 
     from aspenfs.features.forge.service.context import ForgeService
+    from aspenfs.features.site.web.site import Site
 
 
 def routes(service: ForgeService) -> list[BaseRoute]:
-    """Returns the route to the pages. It imports the handlers lazily: API clients and renderers do not need
-    them.
-    """
-    from aspenfs.features.site.web.route import PagesRoute
+    """Returns the route that adds the pages to the site. API clients and renderers never import them."""
+    from aspenfs.features.site.web.route import SectionRoute
 
-    def load() -> ASGIApp:
-        from aspenfs.features.forge.web.pages.section import site
+    def add_to(site: Site) -> None:
+        from aspenfs.features.forge.web.pages import section
 
-        return site(service)
+        section.add_to(site, service)
 
-    return [PagesRoute(load)]
+    return [SectionRoute(add_to)]

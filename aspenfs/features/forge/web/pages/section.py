@@ -36,11 +36,9 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
 }
 
 
-def site(service: ForgeService) -> Site:
-    section = SiteSection(
-        "forge", "Repositories", "aspenfs.features.forge.web.pages", partial(_answer, service)
-    )
-    return Site([section], service.secrets, service.resources.status, partial(_identify, service))
+def add_to(site: Site, service: ForgeService) -> None:
+    answer, identify = partial(_answer, service), partial(_identify, service)
+    site.add(SiteSection("forge", "Repositories", "aspenfs.features.forge.web.pages", answer, identify))
 
 
 async def _identify(service: ForgeService, visit: Visit) -> authentication.Visitor:

@@ -1,0 +1,31 @@
+"""Declares the feature site: the web pages' frame, sign-in and the cluster's page. It has no tree.
+
+Another feature adds its pages by a `SectionRoute` among its routes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.features.record import Feature
+
+if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+    from starlette.types import ASGIApp
+
+    from aspenfs.features.resources import Resources
+
+
+def _pages(resources: Resources) -> BaseRoute:
+    from aspenfs.features.site.web.route import PagesRoute
+
+    def load() -> ASGIApp:
+        from aspenfs.features.secrets.tree.tree import SecretsTree
+        from aspenfs.features.site.web.site import Site
+
+        return Site(resources.part(SecretsTree).core, resources.status)
+
+    return PagesRoute(load)
+
+
+FEATURE: Final = Feature(name="site", requires=("secrets",), fallback_route=_pages)
