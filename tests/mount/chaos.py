@@ -7,6 +7,7 @@ read once more at every mount, and the histories are judged: nothing acknowledge
 twice, and there is one order of all calls on each thing that is true to real time.
 """
 
+import json
 import pickle
 import random
 import subprocess
@@ -96,6 +97,13 @@ class Load:
         if self.process.stdout.readline() != "done\n":
             raise Broken(f"the load at node {self.job.number} ended with {self.process.wait()}")
 
+    def progress(self) -> Counter[str]:
+        assert self.process.stdout is not None
+        self.say("count")
+        line = self.process.stdout.readline()
+        self.done()
+        return Counter(json.loads(line))
+
     def close(self) -> None:
         self.process.kill()
         self.process.communicate()
@@ -173,6 +181,11 @@ class Chaos:
             watched,
             round(time.monotonic() - judging, 1),
         )
+
+    def least_progress(self) -> int:
+        """Returns how many calls or changes of the slowest kind of client were acknowledged so far."""
+        counts = sum((load.progress() for load in self.loads), Counter())
+        return min(counts[name] for name in (*MODELS, "synced"))
 
     def _at_random(self, end: float) -> Iterator[str]:
         """Every kind once, in a random order, then again."""

@@ -7,8 +7,10 @@ is answered), `go on`, `finish` (all that was ever written is read once more; hi
 process ends). Clients must be paused before `finish`.
 """
 
+import json
 import pickle
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
@@ -41,11 +43,20 @@ class Load:
                     self.gate.close()
                 case "go on":
                     self.gate.open()
+                case "count":
+                    print(json.dumps(self._progress()))
                 case "finish":
                     self._finish()
                     print("done", flush=True)
                     return
             print("done", flush=True)
+
+    def _progress(self) -> Counter[str]:
+        """Counts the acknowledged calls by client, and the changes that series have synced."""
+        counts = Counter(synced=self.builder.changes_synced)
+        for client in self.clients:
+            counts[client.name] += sum(one.known for one in client.history.operations())
+        return counts
 
     def _finish(self) -> None:
         """Expects that clients are paused."""

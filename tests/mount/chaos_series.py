@@ -128,6 +128,10 @@ class Builder(Workload):
             kept = series.check()
             self.counts.update({"changes kept": kept, "changes lost": 2 * series.steps - kept})
 
+    @property
+    def changes_synced(self) -> int:
+        return sum(series.durable for series in self._series)
+
 
 class Visitor(Workload):
     name = "visits"

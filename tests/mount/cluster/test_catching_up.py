@@ -2,7 +2,7 @@
 
 import pytest
 
-from aspenfs.limits import MIB, RAFT_LOG_BYTES_MAX
+from aspenfs.limits import RAFT_LOG_BYTES_MAX
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
 
@@ -22,7 +22,7 @@ def away(cluster: Cluster) -> tuple[Node, Node]:
 def outrun_log(writer: Node, present: list[Node], directory: str) -> None:
     """Writes until the logs of the nodes `present` do not reach back to now. A node cuts its log only when
     its state database has the entries, which is some time after their commit."""
-    count = 2 * RAFT_LOG_BYTES_MAX // MIB
+    count = RAFT_LOG_BYTES_MAX // 1_000_000 + 3
     writer.sh(
         f"mkdir -p {directory}; head -c 1000000 /dev/urandom > /tmp/$$.value\n"
         f"for i in $(seq {count}); do dd if=/tmp/$$.value of={directory}/$i bs=1M status=none; done\n"

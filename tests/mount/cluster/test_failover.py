@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests.mount.clusters import Cluster, Ended, Node
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
 FAILOVER_S = 2.0  # from the leader's death to the first write at another node that has returned
@@ -120,7 +121,7 @@ def test_a_node_that_ends_by_umount_leaves_and_comes_back_by_its_name_alone(clus
 
 def test_a_node_that_is_killed_as_soon_as_it_is_mounted_can_be_mounted_again(cluster: Cluster) -> None:
     node, _ = others(cluster, cluster.wait_leader())
-    for delay_s in (0, 0.05, 0.2) * 2:
+    for delay_s in (0, 0.05, 0.2) * sized(1, long=2):
         node.kill()
         node.start()
         time.sleep(delay_s)

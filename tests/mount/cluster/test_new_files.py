@@ -10,9 +10,10 @@ import pytest
 
 from tests.mount.cluster.test_coherence import at_once, holding, python
 from tests.mount.clusters import Cluster, Node
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
-ROUNDS = 150  # of races for a name
+ROUNDS = sized(50, long=150)  # of races for a name
 RACES_S = 60.0
 
 
@@ -73,9 +74,10 @@ def test_many_processes_make_files_in_one_directory_and_all_hosts_have_them(
     cluster: Cluster, leader: Node
 ) -> None:
     leader.sh(f"mkdir {leader.mountpoint}/files/crowd")
+    count = sized(20, long=50)
     script = f"""
 import os, sys
-for n in range(50):
+for n in range({count}):
     with open(f'{leader.mountpoint}/files/crowd/{{sys.argv[1]}}-{{n}}', 'w') as file:
         file.write(sys.argv[1] * n)
 """
@@ -83,7 +85,7 @@ for n in range(50):
     processes = [subprocess.Popen([*place, sys.executable, "-c", script, str(k)], cwd="/") for k in range(8)]
     assert [process.wait(timeout=90) for process in processes] == [0] * 8
     sizes = "print(sorted((name, os.stat('crowd/' + name).st_size) for name in os.listdir('crowd')))"
-    expected = str(sorted((f"{k}-{n}", n) for k in range(8) for n in range(50)))
+    expected = str(sorted((f"{k}-{n}", n) for k in range(8) for n in range(count)))
     assert {python(node, sizes).strip() for node in cluster} == {expected}
 
 

@@ -11,15 +11,19 @@ import pytest
 from tests.mount.clusters import Cluster
 from tests.mount.differential import Differential
 from tests.mount.mounting import ROOT
+from tests.sizes import sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 
 # What would take minutes here, and what is true a second later only: an orphan counts until all let go of it.
 LEFT_OUT: Final = ("ext4", "a_large_directory", "emptied_while", "inodes_are_counted")
+# Cases about one file, which the random calls below cover on several mounts. They run with --long.
+LONG_ONLY: Final = ("test_attributes.py", "test_data.py", "test_ranges.py", "test_xattr.py")
 
 
 def test_a_mount_of_several_answers_as_one_alone_does() -> None:
-    chosen = " and ".join(f"not {part}" for part in LEFT_OUT)
+    left_out = LEFT_OUT + LONG_ONLY[: sized(len(LONG_ONLY), long=0)]
+    chosen = " and ".join(f"not {part}" for part in left_out)
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-k", chosen, "-p", "no:cacheprovider", "tests/mount/posix"],
         cwd=ROOT,
@@ -42,7 +46,7 @@ def test_random_calls_on_three_strict_mounts_have_the_outcomes_of_ext4(ext4: Pat
                 first, *others = (cluster[number].mountpoint / f"files/{seed}/in" for number in order)
                 for place in (right, first):
                     place.mkdir(parents=True)
-                Differential(right, first, seed, others, users=True).run(750)
+                Differential(right, first, seed, others, users=True).run(sized(300, long=750))
             assert len(set(cluster.digests().values())) == 1
     finally:
         os.umask(before)

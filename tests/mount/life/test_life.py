@@ -1,4 +1,4 @@
-"""A minute of `tools/stress life`, and the proof that it reports a fault and goes on."""
+"""A short run of `tools/stress life`, and the proof that it reports a fault and goes on."""
 
 from contextlib import closing
 
@@ -6,15 +6,16 @@ import pytest
 
 from tests.mount import releases
 from tests.mount.life.run import EPISODES, Life
+from tests.sizes import sized
 
 SEED = 4
 SLOW = {"trickle", "idle", "rotate", "fill"}  # each takes up to a minute by itself
 
 
-@pytest.mark.timeout(900)  # the episode that is under way after the minute is finished
-def test_a_minute_of_ordinary_use_on_three_nodes_finds_nothing() -> None:
+@pytest.mark.timeout(900)  # the episode that is under way at the end is finished
+def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
     """A slow machine has fewer episodes in that time."""
-    report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=60)
+    report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=sized(20, long=60))
     assert report.episodes
     assert report.findings == []
 
