@@ -76,8 +76,6 @@ class Notifier:
     """A bounded, coalescing queue of invalidations, and the threads that send them.
 
     All methods but `start`, `stop` and `write_back` never block and may be called from any thread.
-    `known_inodes` lists the inodes that the kernel may know. It is called in a notifier thread, so it must
-    copy them in one atomic step, as `list(a_dict)` does. `is_known` tests a single inode.
 
     If the kernel does not know an inode that was already sent to it in a reply, the invalidation is repeated
     AGAIN_S later: a LOOKUP that was answered before the change may bring in old attributes after it.
@@ -89,8 +87,6 @@ class Notifier:
 
     def __init__(
         self,
-        known_inodes: Callable[[], Iterable[int]],
-        is_known: Callable[[int], bool] = lambda inode: False,
         *,
         pending_max: int = limits.NOTIFY_PENDING_MAX,
         workers: int = WORKERS,
@@ -98,7 +94,8 @@ class Notifier:
         invalidate_entry: InvalidateEntry = pyfuse3.invalidate_entry,
         expiring: Callable[[], AbstractContextManager[Callable[[int, bytes], None]]] = expiry.expiring,
     ) -> None:
-        self._known_inodes, self._is_known = known_inodes, is_known
+        self._known_inodes: Callable[[], Iterable[int]] = tuple
+        self._is_known: Callable[[int], bool] = lambda inode: False
         self._pending_max, self._workers = pending_max, workers
         self._invalidate_inode = invalidate_inode
         self._invalidate_entry = invalidate_entry
@@ -129,6 +126,14 @@ class Notifier:
         self._began_s: dict[int, float] = {}  # by thread: the call under way
         self._kernel_calls = self._unknown = self._overflows = 0
         self._warned: set[int | None] = set()
+
+    def track(self, known_inodes: Callable[[], Iterable[int]], is_known: Callable[[int], bool]) -> None:
+        """Registers the inodes that the kernel may know; call it before `start`.
+
+        `known_inodes` is called in a notifier thread, so it must copy them in one atomic step, as
+        `list(a_dict)` does. `is_known` tests a single inode.
+        """
+        self._known_inodes, self._is_known = known_inodes, is_known
 
     def start(self) -> None:
         assert not self._threads, "a notifier is started once"

@@ -62,24 +62,35 @@ class FileSystem:
         owners_shown: bool = True,
         page_bytes: int = PAGE_BYTES,
     ) -> None:
-        """Each of `makers` builds one tree from its `Mount`. `coherence` defaults to that of a single node
+        """Each of `makers` is passed on to `add_tree` at once. `coherence` defaults to that of a single node
         without a kernel. `yield_to_loop` is awaited between the steps of long work, so that other tasks can
         run. `owners_shown` means that the mount reports owners and modes as the trees do. `page_bytes` is the
         kernel's page size.
         """
         self.coherence = coherence or Coherence()
-        self.inodes = MountInodes(makers, now_ns, self.coherence, owners_shown=owners_shown)
+        self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown)
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
         self.next_handle = 1
-        trees = self.inodes.trees
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
-        for tree in trees:
-            for keyspace in tree.keyspaces:
-                self.concerned.setdefault(keyspace, []).append(tree)
-        self.keyspaces = tuple(self.concerned)
-        self._origins = [tree.origin for tree in trees if tree.origin is not None]
+        self._origins: list[object] = []
+        for make in makers:
+            self.add_tree(make)
+
+    def add_tree(self, make: Callable[[Mount], Tree]) -> Tree:
+        """Builds a tree from its `Mount`, and shows it. Call it before the kernel's first request."""
+        tree = self.inodes.add_tree(make)
+        for keyspace in tree.keyspaces:
+            self.concerned.setdefault(keyspace, []).append(tree)
+        if tree.origin is not None:
+            self._origins.append(tree.origin)
+        return tree
+
+    @property
+    def keyspaces(self) -> tuple[bytes, ...]:
+        """The keyspaces of the store whose changes `observe` needs."""
+        return tuple(self.concerned)
 
     def timeouts(self, inode: int) -> CacheTimeouts:
         """Returns the cache timeouts of the tree that contains an inode."""

@@ -31,11 +31,13 @@ class RootTree(Tree):
     entry_timeout_s = attr_timeout_s = 3600.0
     shows_store = False
 
-    def __init__(self, trees: Sequence[Tree], now_ns: int) -> None:
-        self.trees = {tree.name.encode(): tree for tree in trees}
-        self.attr = Attr(
-            ROOT_INODE, stat.S_IFDIR | 0o755, 2 + len(trees), 0, 0, 0, len(trees), 0, *[now_ns] * 3
-        )
+    def __init__(self, now_ns: int) -> None:
+        self.trees: dict[bytes, Tree] = {}
+        self.attr = Attr(ROOT_INODE, stat.S_IFDIR | 0o755, 2, 0, 0, 0, 0, 0, *[now_ns] * 3)
+
+    def add(self, tree: Tree) -> None:
+        self.trees[tree.name.encode()] = tree
+        self.attr = self.attr._replace(nlink=self.attr.nlink + 1, size=self.attr.size + 1)
 
     async def getattr(self, ino: int) -> Attr:
         return self.attr
@@ -91,29 +93,30 @@ class _TreeMount(Mount):
 
 
 class MountInodes:
-    """Builds the trees of a mount, maps the kernel's inode numbers to them, and keeps the lookup counts. The
-    arguments are those of `FileSystem`.
+    """Maps the kernel's inode numbers to the trees of a mount, and keeps the lookup counts. The arguments are
+    those of `FileSystem`.
     """
 
-    def __init__(
-        self,
-        makers: Sequence[Callable[[Mount], Tree]],
-        now_ns: int,
-        coherence: Coherence,
-        *,
-        owners_shown: bool,
-    ) -> None:
+    def __init__(self, now_ns: int, coherence: Coherence, *, owners_shown: bool) -> None:
         self.coherence, self.owners_shown = coherence, owners_shown
         self.known: dict[int, int] = {}  # inode number -> lookup count
         self._most_known = 0  # the largest size of `known` since it was last copied
         self.doubtful: set[int] = set()  # files that were looked up without a majority
         self.open_counts: dict[int, int] = {}
         self.root_number = ROOT_INODE  # the number of the root directory, were it not the root
-        trees = [make(_TreeMount(self, index << INO_BITS)) for index, make in enumerate(makers, 1)]
-        self.root_tree = RootTree(trees, now_ns)
-        self.trees: list[Tree] = [self.root_tree, *trees]
+        self.root_tree = RootTree(now_ns)
+        self.trees: list[Tree] = [self.root_tree]
         self.root: tuple[Tree, int] = (self.root_tree, ROOT_INODE)
-        self.numbers = {id(tree): index << INO_BITS for index, tree in enumerate(self.trees)}
+        self.numbers = {id(self.root_tree): 0}
+
+    def add_tree(self, make: Callable[[Mount], Tree]) -> Tree:
+        """Builds a tree with the next range of inode numbers, and lists it in the root directory."""
+        base = len(self.trees) << INO_BITS
+        tree = make(_TreeMount(self, base))
+        self.root_tree.add(tree)
+        self.trees.append(tree)
+        self.numbers[id(tree)] = base
+        return tree
 
     async def use_subtree(self, path: bytes) -> None:
         """Makes the directory at `path`, relative to the whole mount's root, the root. Raises NotFound or

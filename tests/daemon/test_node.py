@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
 from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.status.cluster import ChunkFacts
@@ -32,15 +33,15 @@ def opened(path: Path, name: str = "demo") -> Generator[Node, None, None]:
 
 
 def causes(node: Node) -> str:
-    return "\n".join(problem["cause"] for problem in node._cluster_view()["problems"])
+    return "\n".join(problem["cause"] for problem in node.cluster.summary()["problems"])
 
 
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
         ((ClockRates, "doubts", {2: RateBounds(90_000, 91_000, 1)}), "clocks run apart"),
-        ((Node, "_chunk_facts", lambda _: ChunkFacts(unavailable=3)), "3 chunks of files are on no node"),
-        ((Node, "_chunk_facts", lambda _: ChunkFacts(waiting_for_room=3)), "fetched when there is room"),
+        ((ChunkParts, "facts", lambda _: ChunkFacts(unavailable=3)), "3 chunks of files are on no node"),
+        ((ChunkParts, "facts", lambda _: ChunkFacts(waiting_for_room=3)), "fetched when there is room"),
         ((ChunkStore, "stats", lambda _: Mock(damaged=2)), "2 blobs are damaged"),
         ((NodeStore, "condition", "failed"), "the store has stopped"),
     ],
@@ -58,7 +59,7 @@ async def test_the_status_names_the_problem(
 async def test_the_status_names_an_expired_certificate(tmp_path: Path) -> None:
     with opened(tmp_path) as node:
         assert causes(node) == ""
-        with patch.object(node.peering, "certificates", Mock(expires_ns=1)):
+        with patch.object(node.cluster.peering, "certificates", Mock(expires_ns=1)):
             assert causes(node) == "the certificate of this node has expired"
 
 
@@ -75,7 +76,7 @@ async def test_a_failed_handover_fails_the_end_only_if_a_sync_failed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     step_down = AsyncMock(side_effect=[errors.NoQuorum(), errors.SyncFailed("lost")])
-    node = Mock(trees=AsyncMock(), members=Mock(step_down=step_down))
+    node = Mock(trees=AsyncMock(), cluster=Mock(members=Mock(step_down=step_down)))
     await Node._finish(node)
     assert "another node becomes the leader" in caplog.text
     with pytest.raises(errors.SyncFailed):

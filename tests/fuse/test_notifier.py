@@ -50,14 +50,13 @@ class Kernel:
         is_known: Callable[[int], bool] = lambda inode: False,
     ) -> Notifier:
         notifier = Notifier(
-            known,
-            is_known,
             pending_max=pending_max,
             workers=workers,
             expiring=self.expiring,
             invalidate_inode=self.invalidate_inode,
             invalidate_entry=self.invalidate_entry,
         )
+        notifier.track(known, is_known)
         notifier.start()
         return notifier
 
@@ -189,7 +188,7 @@ def test_stop_tells_what_is_pending_first(kernel: Kernel) -> None:
 
 
 def test_stop_without_start_and_twice_is_harmless(kernel: Kernel) -> None:
-    assert Notifier(list).stop()
+    assert Notifier().stop()
     notifier = kernel.notifier()
     assert notifier.stop(DEADLINE_S)
     assert notifier.stop(DEADLINE_S)

@@ -345,7 +345,8 @@ def _command(operations: ToyOperations, notifier: Notifier, command: Sequence[by
 
 async def _main(options: argparse.Namespace, operations: ToyOperations) -> None:
     lateness = Lateness()
-    notifier = Notifier(lambda: list(operations.nodes))
+    notifier = Notifier()
+    notifier.track(lambda: list(operations.nodes), lambda inode: False)
     notifier.start()
     async with trio.open_nursery() as nursery:
         agreed = Handshake(PARALLEL_DIROPS, ASYNC_DIO)
@@ -365,7 +366,8 @@ async def _main(options: argparse.Namespace, operations: ToyOperations) -> None:
 async def _serve(options: argparse.Namespace, operations: ToyOperations) -> None:
     """As the daemon of a node does it, start and end included."""
     vars(session)["LAST_REQUESTS_S"] = 0.5  # those of this daemon may never be answered
-    notifier, stop = Notifier(lambda: list(operations.nodes)), trio.Event()
+    notifier, stop = Notifier(), trio.Event()
+    notifier.track(lambda: list(operations.nodes), lambda inode: False)
 
     async def stop_on_signal() -> None:
         with trio.open_signal_receiver(signal.SIGTERM) as signals:

@@ -6,81 +6,107 @@
 
 import os
 import resource
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.rpc import ChunksControl
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.mount_options import MountOptions
-from aspenfs.daemon.status import metrics
-from aspenfs.daemon.status.cluster import ClusterFacts, ClusterStatus, describe_cluster
+from aspenfs.daemon.status.cluster import ClusterStatus
+from aspenfs.daemon.status.lost_changes import LostChanges
+from aspenfs.daemon.status.metrics import Metrics, for_prometheus, with_types
+from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # node ids, which are not metrics
-NOTHING: Final[Mapping[str, int]] = {}
 
 
-def describe(
-    options: MountOptions,
-    store: NodeStore,
-    chunk_store: ChunkStore,
-    volume: Volume,
-    filesystem: FileSystem,
-    notifier: Notifier,
-    cluster: ClusterFacts | None = None,
-    trees: Mapping[str, int] = NOTHING,
-    warnings: Sequence[tuple[str, str]] = (),
-) -> Mapping[str, Any]:
-    """Returns the status document of a node and its mount, as plain values. `trees` are the trees' metrics.
+class NodeStatus:
+    """The status of a node and its mount. Parts that are made later add themselves to the three lists."""
 
-    `warnings` need attention but leave the node healthy: a load balancer or a rolling upgrade need not stop
-    for one application's dead letters.
-    """
-    figures = dict(store.status())
-    chunks, notified = chunk_store.stats(), notifier.statistics()
-    others = describe_cluster(cluster, time.time_ns()) if cluster is not None else ClusterStatus({}, [], {})
-    state = str(figures.pop("state"))
-    name = str(figures["cluster"])
-    problems = [problem._asdict() for problem in others.problems]
-    numbers: dict[str, int | float] = {
-        **{key: value for key, value in figures.items() if isinstance(value, int) and key not in _IDS},
-        **_state_metrics(volume),
-        "inodes_known": len(filesystem.inodes.known),
-        "handles": len(filesystem.handles),
-        "blob_chunks": chunks.chunks,
-        "blob_live_bytes": chunks.live_bytes,
-        "blob_total_bytes": chunks.total_bytes,
-        "blob_damaged": chunks.damaged,
-        "invalidations": notified.calls,
-        "invalidations_pending": notified.pending,
-        "problems": len(problems),
-        "warnings": len(warnings),
-        **_disk_metrics(options.state_dir),
-        "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
-        **trees,
-        **others.figures,
-    }
-    return {
-        "name": name,
-        "cluster_id": figures["cluster_id"],
-        "pid": os.getpid(),
-        "mountpoint": options.mountpoint,
-        "subtree": options.subtree,
-        "wsync": not options.nowsync,
-        "health": {"ok": not problems, **(problems[0] if problems else {})},
-        "problems": problems,
-        "warnings": [{"cause": cause, "advice": advice} for cause, advice in warnings],
-        "state": state,
-        **others.fields,
-        "revision": figures["revision"],
-        "figures": numbers,
-        "metrics": metrics.with_types(numbers),
-    }
+    def __init__(
+        self,
+        options: MountOptions,
+        store: NodeStore,
+        chunk_store: ChunkStore,
+        chunks: ChunksControl,
+        cluster: Callable[[], ClusterStatus],
+        volume: Volume,
+        events: RecentEvents,
+        losses: LostChanges,
+        notifier: Notifier,
+        filesystem: FileSystem,
+    ) -> None:
+        self._options, self._store, self._chunk_store, self._chunks = options, store, chunk_store, chunks
+        self._cluster, self._volume, self._events, self._losses = cluster, volume, events, losses
+        self._notifier, self._filesystem = notifier, filesystem
+        self.figures: list[Callable[[], Mapping[str, float]]] = []
+        self.series: list[Callable[[], Mapping[str, float]]] = []  # metrics that only Prometheus gets
+        # A warning needs attention but leaves the node healthy: a load balancer or a rolling upgrade need not
+        # stop for one application's dead letters.
+        self.warnings: list[Callable[[], Sequence[tuple[str, str]]]] = []
+
+    def document(self, *, with_paths: bool = False) -> Mapping[str, Any]:
+        """Returns the status document, as plain values. `with_paths` adds the paths of lost changes, which
+        cluster/ must not show.
+        """
+        options, filesystem, figures = self._options, self._filesystem, dict(self._store.status())
+        chunks, notified = self._chunk_store.stats(), self._notifier.statistics()
+        others = self._cluster()
+        warnings = [warning for source in self.warnings for warning in source()]
+        state = str(figures.pop("state"))
+        name = str(figures["cluster"])
+        problems = [problem._asdict() for problem in others.problems]
+        numbers: dict[str, int | float] = {
+            **{key: value for key, value in figures.items() if isinstance(value, int) and key not in _IDS},
+            **_state_metrics(self._volume),
+            "inodes_known": len(filesystem.inodes.known),
+            "handles": len(filesystem.handles),
+            "blob_chunks": chunks.chunks,
+            "blob_live_bytes": chunks.live_bytes,
+            "blob_total_bytes": chunks.total_bytes,
+            "blob_damaged": chunks.damaged,
+            "invalidations": notified.calls,
+            "invalidations_pending": notified.pending,
+            "problems": len(problems),
+            "warnings": len(warnings),
+            **_disk_metrics(options.state_dir),
+            "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+            **_merged(self.figures),
+            **others.figures,
+        }
+        return {
+            "name": name,
+            "cluster_id": figures["cluster_id"],
+            "pid": os.getpid(),
+            "mountpoint": options.mountpoint,
+            "subtree": options.subtree,
+            "wsync": not options.nowsync,
+            "health": {"ok": not problems, **(problems[0] if problems else {})},
+            "problems": problems,
+            "warnings": [{"cause": cause, "advice": advice} for cause, advice in warnings],
+            "state": state,
+            **others.fields,
+            "revision": figures["revision"],
+            "figures": numbers,
+            "metrics": with_types(numbers),
+            **self._chunks.summary(),
+            "losses": self._losses.rows(with_paths=with_paths),
+            "events": self._events.for_status(),
+        }
+
+    def metrics(self) -> Metrics:
+        """Returns all metrics, for Prometheus."""
+        return for_prometheus({**self.document()["figures"], **_merged(self.series)})
+
+
+def _merged(sources: Iterable[Callable[[], Mapping[str, float]]]) -> dict[str, float]:
+    return {name: value for source in sources for name, value in source().items()}
 
 
 def _disk_metrics(state_dir: str) -> dict[str, int]:

@@ -42,11 +42,15 @@ class HealthChecks:
         *,
         damaged: DamagedRows,
         has_network: bool,
-        component_problems: Callable[[], Sequence[ClusterProblem]] = tuple,
     ) -> None:
         self._directory, self._store, self._chunks, self._members = directory, store, chunk_store, members
-        self._damaged, self._has_network, self._component_problems = damaged, has_network, component_problems
+        self._damaged, self._has_network = damaged, has_network
         self._peering, self._clock, self._missing = peering, clock, missing
+        self._sources: list[Callable[[], Sequence[ClusterProblem]]] = []
+
+    def add(self, *sources: Callable[[], Sequence[ClusterProblem]]) -> None:
+        """Registers other parts' checks. Their problems come last, in this order."""
+        self._sources += sources
 
     def __call__(self) -> list[ClusterProblem]:
         found, certificates = self._condition(), self._peering.certificates
@@ -77,7 +81,7 @@ class HealthChecks:
             found.append(problem)
         if (network := self._peering.network) is not None:
             found += duplicate_process_problems(network.refused, partial(name_of, self._members))
-        return [*found, *self._component_problems()]
+        return found + [problem for source in self._sources for problem in source()]
 
     def _condition(self) -> list[ClusterProblem]:
         match self._store.condition:

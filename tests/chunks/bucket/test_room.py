@@ -28,11 +28,11 @@ def test_more_than_a_disk_holds_is_moved_only_by_force(tmp_path: Path) -> None:
 
     async def move(node: Node, force: bool) -> None:
         call = Call({"url": "local", "force": force}, b"", 0, ignore, lambda: None)
-        await node.chunks.handlers["chunks.move"](call)
+        await node.chunks_control.handlers["chunks.move"](call)
 
     async def main() -> None:
         node = Node(parse_mount("demo", "/mnt", [], environ={}, uid=0), StateDirectory(tmp_path))
-        with closing(node.blobs), closing(node.store):
+        with closing(node.chunk_store), closing(node.store):
             async with trio.open_nursery() as nursery:
                 await nursery.start(node.store.run)
                 await settings.change(node.store, lambda _: ChunkSettings({1: place}, 1))

@@ -1,0 +1,95 @@
+"""Builds the parts of a node that replicate chunks, keep them in object stores, and collect them."""
+
+import os
+from pathlib import Path
+
+import trio
+
+from aspenfs.chunks.bucket.buckets import Buckets, s3_opener
+from aspenfs.chunks.core.garbage import GarbageCandidates
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.objects.service import ObjectService
+from aspenfs.chunks.replication.group_sync import GroupSync
+from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.cluster.raft.types import NodeId
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.daemon.garbage_collection import GarbageCollection
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.status.cluster import ChunkFacts
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.system import SystemEntropy
+from aspenfs.seams import Clock, PeerRequests
+from aspenfs.vfs.tree import Usage
+
+
+class ChunkParts:
+    """Everything between this node's chunk store and `port`, which the features use."""
+
+    def __init__(
+        self,
+        options: MountOptions,
+        path: Path,
+        disk: RealDisk,
+        chunk_store: ChunkStore,
+        store: NodeStore,
+        peers: PeerRequests,
+        clock: Clock,
+    ) -> None:
+        self._path, self._store, self.local = path, store, chunk_store
+        consensus = store.consensus
+        self.sync = GroupSync(chunk_store.sync, lambda: chunk_store.dirty)
+        self.buckets = Buckets(
+            store,
+            store.identity.cluster_id,
+            s3_opener(path),
+            upload=options.upload,
+            cache_bytes=options.cache_bytes,
+        )
+        store.replaced.append(self.buckets.reload)
+        garbage = GarbageCandidates(store)
+        garbage.protect(store.ahead.needs_chunk)
+        self.replicator = replicator = ChunkReplicator(
+            chunk_store,
+            store,
+            peers,
+            lambda: consensus.configuration,
+            NodeId(store.node_id),
+            clock,
+            garbage,
+            sync=self.sync,
+            leads=lambda: consensus.leading,
+            refusal=lambda: store.space.refusal,
+            free_bytes=lambda: 0 if store.space.is_log_full else disk.free_bytes(),
+        )
+        store.await_before_proposals(replicator.before_propose)
+        store.observe(replicator.observe, (CHUNK_PREFIX[:2],))
+        store.replaced.append(replicator.state_replaced)
+        self.port = port = RefcountedChunks(store, replicator, replicator, garbage, trio.lowlevel.checkpoint)
+        self.objects = ObjectService(
+            self.buckets,
+            replicator,
+            peers,
+            clock,
+            SystemEntropy(),
+            is_in_use=lambda digest: digest in port.pinned or store.ahead.needs_chunk(digest),
+            leads=lambda: consensus.leading,
+            sync=self.sync,
+            disk_size=self._disk_size,
+        )
+        self.collection = GarbageCollection(port, chunk_store, store.space.note_collection)
+
+    def usage(self) -> Usage:
+        """Returns the size and free space that statfs(2) reports."""
+        disk = os.statvfs(self._path)
+        free = disk.f_bavail if self._store.space.refusal is None else 0  # the rest is reserved for deletes
+        return self.objects.usage(Usage(disk.f_frsize, disk.f_blocks, free, 0, 0))
+
+    def facts(self) -> ChunkFacts:
+        status = self.replicator.status()
+        return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room)
+
+    def _disk_size(self) -> tuple[int, int]:
+        disk = os.statvfs(self._path)
+        return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize

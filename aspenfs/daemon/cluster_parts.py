@@ -1,0 +1,199 @@
+"""Builds the parts of a node that communicate with other nodes. A single node has them too."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from aspenfs.cluster.consensus.clock_watch import ClockWatch
+from aspenfs.cluster.consensus.replication_lag import ReplicationLag
+from aspenfs.cluster.members.manager import MemberManager
+from aspenfs.cluster.members.overview import WAS_REMOVED, ClusterProblem, name_of
+from aspenfs.cluster.members.peer_service import DeferredPeers, PeerService
+from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.cluster.members.upgrades import LevelUpgrader
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.rpc import ClusterControl
+from aspenfs.cluster.store.checkpoints import Checkpoints
+from aspenfs.cluster.store.divergence import DivergenceDetector
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.cluster.store.state_fetcher import StateFetcher
+from aspenfs.cluster.transfer.server import StateTransferServer
+from aspenfs.control.command import Call
+from aspenfs.daemon.acl import ClusterAcl
+from aspenfs.daemon.chunk_parts import ChunkParts
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.status.cluster import ClusterFacts, ClusterStatus, StateFacts, describe_cluster
+from aspenfs.daemon.status.damaged_rows import DamagedRows
+from aspenfs.daemon.status.health_checks import HealthChecks
+from aspenfs.events.core import cluster_events
+from aspenfs.host import identity, installed
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.kv.levels import CLUSTER_ACL
+
+
+class ClusterParts:
+    """Membership, the network, state transfers and the comparison of states, and their status."""
+
+    def __init__(
+        self,
+        options: MountOptions,
+        path: Path,
+        disk: RealDisk,
+        store: NodeStore,
+        chunks: ChunkParts,
+        peers: DeferredPeers,
+        clock: SystemClock,
+        incarnation: identity.Incarnation,
+    ) -> None:
+        self._store, self._chunks, self._clock = store, chunks, clock
+        consensus, entropy = store.consensus, SystemEntropy()
+        self.members = MemberManager(store, consensus, peers, chunks.replicator.lacking)
+        self.lags = ReplicationLag(consensus)
+        settings = peer_settings.effective(path, options.listen, options.advertise)
+        own = self.members.table().get(store.node_id)
+        if settings is None and own is not None and not store.alone:
+            settings = peer_settings.recreate(path, own.name, own.addresses)
+        # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
+        self.has_network = settings is not None
+        self.peering = PeerService(
+            path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings
+        )
+        self.upgrades = LevelUpgrader(store, self.members, self.peering.known_level)
+        self.acl = ClusterAcl(
+            options, store, peers, lambda: bool(self.upgrades.outdated(CLUSTER_ACL)), self._is_down
+        )
+        self.clocks = ClockWatch(consensus, peers, clock, incarnation.number)
+        self.damaged = DamagedRows(store)
+        self.health_checks = HealthChecks(
+            path,
+            store,
+            chunks.local,
+            self.members,
+            self.peering,
+            clock,
+            chunks.facts,
+            damaged=self.damaged,
+            has_network=self.has_network,
+        )
+        self.reports = MemberReports(peers, clock, self.health_checks, installed.release())
+        self.catching_up = StateFetcher(store, peers, path)
+        self.transfers = StateTransferServer(
+            store.state, entropy, disk.free_bytes, lambda: store.quarantine and store.quarantine.error()
+        )
+        self.transfers.register(peers)
+        store.suspended.append(self.transfers.expire)
+        self.checkpoints = Checkpoints(store.state, store.pipeline.applier, disk.free_bytes)
+        self.divergence = DivergenceDetector(store, self.checkpoints, peers, clock, self.members.step_down)
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Starts the tasks of all parts but `acl`, which has to wait for the state."""
+        nursery.start_soon(self.damaged.run)
+        nursery.start_soon(self.clocks.run)
+        nursery.start_soon(self.reports.run)
+        nursery.start_soon(self.catching_up.run)
+        nursery.start_soon(self.transfers.run)
+        nursery.start_soon(self.checkpoints.run)
+        nursery.start_soon(self.divergence.run)
+        await nursery.start(self.peering.run)
+        nursery.start_soon(self.upgrades.run)
+
+    # --- status ---
+
+    def describe(self) -> ClusterStatus:
+        """Returns the cluster's part of the status."""
+        facts = ClusterFacts(
+            self._store.node_id,
+            self.members,
+            self.lags,
+            self._store.consensus,
+            self.peering,
+            self._chunks.facts,
+            lambda: self.catching_up.progress,
+            lambda: StateFacts(self.divergence.latest, self._store.quarantine),
+            self.clocks.rates,
+            self.health_checks,
+            self.reports,
+            self.upgrades,
+        )
+        return describe_cluster(facts, self._clock.time_ns())
+
+    def summary(self) -> Mapping[str, Any]:
+        """Returns the part of the status that `cluster/events` needs besides `view`."""
+        status = self.describe()
+        return {**status.fields, "problems": [problem._asdict() for problem in status.problems]}
+
+    def view(self) -> cluster_events.ObservedCluster:
+        """Returns the leader and the members, as this node sees them."""
+        consensus, network = self._store.consensus, self.peering.network
+        up = {self._store.node_id, *(network.connected() if network is not None else ())}
+        members = {
+            int(node): cluster_events.ObservedMember(
+                name_of(self.members, node),
+                self.members.role(node).replace("leader", "voter"),
+                node in up,
+                self.transfers.sent.get(node, 0),
+            )
+            for node in self.members.configuration.members
+        }
+        return cluster_events.ObservedCluster(consensus.leader, consensus.term, members)
+
+    def node_names(self) -> dict[int, str]:
+        return {node: member.name for node, member in self.members.table().items()}
+
+    def is_member(self, node_id: int) -> bool:
+        now = self._store.consensus.configuration
+        return any(node_id in some for some in (now.voters, now.outgoing, now.learners, now.learners_next))
+
+    def was_removed(self) -> bool:
+        return WAS_REMOVED in self.describe().problems
+
+    def acl_problems(self) -> list[ClusterProblem]:
+        problem = self.acl.problem(partial(name_of, self.members, self._store.node_id))
+        return [] if problem is None else [problem]
+
+    def _is_down(self, node: int) -> bool:
+        network, leader = self.peering.network, self._store.consensus.leader
+        return network is None or (network.peer_error(node) is not None and node != leader)
+
+    # --- control methods ---
+
+    def handlers(self) -> Mapping[str, Callable[[Call], Awaitable[Any]]]:
+        """Returns the control methods of the cluster, by name."""
+        store = self._store
+        control = ClusterControl(
+            store.identity,
+            store,
+            self.members,
+            self.lags,
+            self.peering,
+            self.reports,
+            self._clock,
+            SystemEntropy(),
+        )
+        return {"state.digest": self._digest, "state.compare": self._compare, **control.handlers}
+
+    async def _digest(self, call: Call) -> Mapping[str, Any]:
+        """Returns the digest of the applied state, which is equal on all nodes at the same index."""
+        found = await self.transfers.digest(self._store.node_id, None)
+        return {**found, "digest": found["digest"].hex()}
+
+    async def _compare(self, call: Call) -> Mapping[str, Any]:
+        """Handles `aspen check --cluster`: has all members compare their states. The streamed items only
+        report progress.
+        """
+        verdict = await self.divergence.compare(lambda index: call.item({"index": index}))
+        rows = [
+            {
+                "id": node,
+                "name": name_of(self.members, node),
+                "digest": verdict.told[node].hex() if node in verdict.told else None,
+                "differs": node in verdict.differing,
+                "cause": verdict.silent.get(node, ""),
+            }
+            for node in sorted({*verdict.told, *verdict.silent})
+        ]
+        return {"index": verdict.index, "digest": verdict.digest.hex(), "members": rows}
