@@ -197,10 +197,9 @@ class Node:
                 cluster=f"{options.name}/{store.identity.cluster_id.hex()}",
                 release=installed.release(),
                 view=cluster.view,
-            )
+            ),
+            filesystem,
         )
-        for make in trees.makers():
-            filesystem.add_tree(make)
         self.front = HttpServer(trees.routes)
 
         cluster.health_checks.add(

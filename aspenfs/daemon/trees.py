@@ -3,10 +3,9 @@ particular feature.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -18,6 +17,7 @@ from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features import Feature, records
 from aspenfs.features.record import Monitor, Startup
 from aspenfs.features.resources import Resources
+from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree
 
@@ -28,9 +28,10 @@ log = logging.getLogger(__name__)
 
 
 class Trees:
-    """All features of one mount. `FileSystem` makes them by calling the factories that `makers` returns."""
+    """All features of one mount."""
 
-    def __init__(self, resources: Resources) -> None:
+    def __init__(self, resources: Resources, filesystem: FileSystem) -> None:
+        """Makes the features in the order of their list, and adds their trees to `filesystem`."""
         self._resources = resources
         self._trees: dict[str, Tree] = {}
         self._parts: list[tuple[Feature, Resources, Any]] = []
@@ -38,17 +39,12 @@ class Trees:
         self._startups: list[tuple[str, Startup]] = []
         self._runs = trio.CancelScope()
         self._ended = trio.Event()
-
-    def makers(self) -> Sequence[Callable[[Mount], Tree]]:
-        return [partial(self._make_tree, record) for record in records() if record.make is not None]
-
-    def _make_tree(self, record: Feature, mount: Mount) -> Tree:
-        """Makes a feature's tree, and then the features without a tree that follow it in the list."""
-        tree: Tree = self._make(record, mount)
-        self._trees[tree.name] = tree
-        for follower in takewhile(lambda one: one.make is None, records()[len(self._parts) :]):
-            self._make(follower, Mount())
-        return tree
+        for record in records():
+            if record.make is None:
+                self._make(record, Mount())
+            else:
+                tree = filesystem.add_tree(partial(self._make, record))
+                self._trees[tree.name] = tree
 
     def _make(self, record: Feature, mount: Mount) -> Any:
         required = [part for one, _, part in self._parts if one.name in record.requires]

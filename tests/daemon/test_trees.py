@@ -29,7 +29,7 @@ def named(name: str, resources: Resources) -> Tree:
 def mounted(monkeypatch: pytest.MonkeyPatch, *records: Feature) -> trees.Trees:
     monkeypatch.setattr(trees, "records", lambda: records)
     setup = Setup()
-    made = trees.Trees(
+    return trees.Trees(
         Resources(
             store=setup.store,
             chunks=setup.volume.chunks,
@@ -38,10 +38,9 @@ def mounted(monkeypatch: pytest.MonkeyPatch, *records: Feature) -> trees.Trees:
             status=dict,
             usage=setup.tree.usage,
             directory=Path("/nonexistent"),
-        )
+        ),
+        FileSystem((), 1),
     )
-    FileSystem(made.makers(), 1)
-    return made
 
 
 def test_a_tree_gets_those_made_before_it_and_a_mount_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
