@@ -201,7 +201,7 @@ def test_bad_addresses_get_an_error_page(site: Site) -> None:
 
 def test_a_killed_rendering_process_is_replaced(site: Site) -> None:
     site.ann.get(DEMO)
-    found = run(Path("/"), "pgrep", "-P", str(site.mount.pid), "-f", "pages.process").stdout.split()
+    found = run(Path("/"), "pgrep", "-P", str(site.mount.pid), "-f", "site.web.process").stdout.split()
     assert found
     for pid in found:
         os.kill(int(pid), signal.SIGKILL)
