@@ -122,8 +122,10 @@ class Poller:
         return seconds
 
     def poll(self, timeout_s: float, events_max: int) -> list[tuple[int, int]]:
-        """Runs callbacks until trio has I/O events, a runnable task or a due deadline. Returns trio's I/O
-        events.
+        """Waits like `epoll.poll`, and runs the callback of each served descriptor that is readable.
+
+        Returns trio's own I/O events. It returns none when `timeout_s` has passed, or earlier if a callback
+        has made a task runnable or set an earlier deadline.
         """
         end_s = monotonic() + timeout_s
         while not self.dispatch(timeout_s):

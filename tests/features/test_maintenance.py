@@ -1,4 +1,4 @@
-"""The upkeep of secrets/ and topics/: a failure is logged, and the work starts again after a pause."""
+"""The maintenance of secrets/ and topics/: a failure is logged, and the work starts again after a pause."""
 
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
 

@@ -142,8 +142,9 @@ class PeerChannel(ABC):
                 await trio.lowlevel.checkpoint()  # a socket that takes all would keep the loop from others
 
     def _take(self) -> tuple[list[bytes], int]:
-        """Dequeues the next batch, at most PEER_BATCH_BYTES or one frame. Returns its parts and
-        queued size.
+        """Removes up to PEER_BATCH_BYTES from the queues; a larger frame is removed alone.
+
+        Returns the buffers to send, and the number of bytes by which the queues have shrunk.
         """
         parts: list[bytes] = []
         size = 0

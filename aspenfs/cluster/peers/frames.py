@@ -374,7 +374,7 @@ def _check_numbers(values: Iterable[Any]) -> None:
 
 
 def _read_level(rest: tuple[Any, ...]) -> int:
-    """Returns the feature level that starts `rest`, or the first level if it is empty (release 0.1.0)."""
+    """Returns a peer's feature level from the optional fields of its greeting. Release 0.1.0 sends none."""
     if not rest:
         return levels.FIRST
     if type(rest[0]) is not int or rest[0] < levels.FIRST:

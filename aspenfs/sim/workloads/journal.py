@@ -57,12 +57,12 @@ class _Node(ProcessStore):
             raise errors.UpgradeNeeded(f"feature level {level}")
 
     async def _keep_up(self) -> None:
-        upkeep = JournalMaintenance(self.stream, _BYTES_MAX)
+        maintenance = JournalMaintenance(self.stream, _BYTES_MAX)
         while True:
             if self.process.engine.level < journal.LEVEL <= self.process.machine.knows_level:
                 self.soon(self._raise_level)
             with suppress(errors.ClusterError, errors.NoSpace, errors.Overloaded):
-                await upkeep.take_turn()
+                await maintenance.take_turn()
             await self._sleep(0.5)
 
     def _raise_level(self) -> None:
@@ -92,7 +92,7 @@ class JournalWorkload:
 
     async def _call(self, act: Callable[[EventStream], Awaitable[Any]], *, repeats: bool = True) -> Any:
         def send(process: SimProcess, done: Done) -> None:
-            for living in self._cluster.processes():  # the leader's upkeep runs even if nobody calls it
+            for living in self._cluster.processes():  # the leader's maintenance runs even if nobody calls it
                 if living not in self._nodes:
                     self._nodes[living] = _Node(self._cluster, living)
             self._nodes[process].serve(partial(act, self._nodes[process].stream), done)

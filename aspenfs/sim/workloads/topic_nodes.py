@@ -34,7 +34,7 @@ class SimTopicNodes:
         """Runs `act` on the topics of `process`. `done` gets its result or AspenError, unless the process
         ends first.
         """
-        for living in self.cluster.processes():  # the leader's upkeep runs even if nobody calls it
+        for living in self.cluster.processes():  # the leader's maintenance runs even if nobody calls it
             if living not in self._made:
                 self._made[living] = SimTopicNode(self, living)
         node = self._made[process]

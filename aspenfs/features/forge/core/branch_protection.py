@@ -1,5 +1,5 @@
 """Branch protection: which rules apply to a ref, and which required approvals and check results a commit
-lacks.
+lacks. `refs/update.py` enforces them, and refuses pushes that are no fast-forward.
 """
 
 from collections.abc import Sequence

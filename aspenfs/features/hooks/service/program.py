@@ -118,6 +118,6 @@ async def _attend(
         nursery.start_soon(feed)
         nursery.start_soon(keep)
         with trio.move_on_after(timeout_s + 10 * supervisor.GRACE_S):
-            verdict = os.fsdecode(await line.recv(OUTPUT_BYTES_MAX)) or "the program's warden has died"
+            verdict = os.fsdecode(await line.recv(OUTPUT_BYTES_MAX)) or "the program's supervisor has died"
         nursery.cancel_scope.relative_deadline = _DRAIN_S
     return DeliveryOutcome("" if verdict == supervisor.OK else verdict, bytes(output))

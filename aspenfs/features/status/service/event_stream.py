@@ -37,10 +37,10 @@ def make(resources: Resources) -> EventStream:
 
 
 async def run(stream: EventStream) -> None:
-    upkeep = JournalMaintenance(stream)
+    maintenance = JournalMaintenance(stream)
 
     async def turn() -> float | None:
-        return _HURRIED_TURN_S if await upkeep.take_turn() else None
+        return _HURRIED_TURN_S if await maintenance.take_turn() else None
 
     await repeat(_TURN_S, turn)
 

@@ -73,8 +73,9 @@ class CommandSupervisor:
         return int(words[0])
 
     def _exit_with_supervisor(self) -> NoReturn:
-        """Ends the commands and this process after the supervisor has died, with the same signal if a signal
-        killed it.
+        """Ends the consumer and its commands when the child process that supervises them has died.
+
+        If a signal killed that child, the consumer kills itself with the same signal.
         """
         code = self._process.wait()
         descendants.end(spared=self._inherited)

@@ -1,4 +1,4 @@
-"""Real programs under their warden, the host's file, and webhooks without a daemon."""
+"""Real programs under their supervisor, the host's file, and webhooks without a daemon."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The warden's verdict on a program."""
+"""The supervisor's verdict on a program."""
 
 import os
 import socket

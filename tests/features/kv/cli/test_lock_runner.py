@@ -98,7 +98,7 @@ def is_running(pid: int) -> bool:
     [
         ("holder", signal.SIGKILL, -signal.SIGKILL),
         ("job", signal.SIGKILL, -signal.SIGKILL),
-        ("warden", signal.SIGKILL, 128 + signal.SIGKILL),
+        ("supervisor", signal.SIGKILL, 128 + signal.SIGKILL),
         ("holder", signal.SIGTERM, 128 + signal.SIGTERM),
         ("nobody", 0, 7),
     ],
@@ -118,7 +118,7 @@ def test_no_child_outlives_the_holder_but_a_daemon_of_a_command_that_ends_by_its
         child, daemon, supervisor = pids
         try:
             if number:
-                os.kill({"holder": holder.pid, "job": -holder.pid, "warden": supervisor}[victim], number)
+                os.kill({"holder": holder.pid, "job": -holder.pid, "supervisor": supervisor}[victim], number)
             else:
                 holder.stdin.write(b"\n")
             assert holder.wait(DEADLINE_SECONDS) == code
