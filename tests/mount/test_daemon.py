@@ -21,17 +21,17 @@ import pytest
 
 from aspenfs.cluster.peers.settings import host_name
 from tests.mount.copying import copy_file_range
+from tests.mount.forking import UNFORKED, forked
 from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
 from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
 from tests.sizes import sized
 
-pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
 DEAD = f"{os.strerror(errno.ENOTCONN)}|{os.strerror(errno.ECONNABORTED)}"
-OPERATIONS = 2000  # of five kinds, ten thousand in all
-GROWTH_KIB_MAX = 16 << 10
+OPERATIONS = sized(1000, long=2000)  # of five kinds, before and after the first measurement
+GROWTH_KIB_MAX = 8 * OPERATIONS
 
 
 @pytest.fixture
@@ -44,10 +44,17 @@ def unmounted() -> Iterator[Mount]:
         mount.close()
 
 
+@pytest.fixture
+def unforked(monkeypatch):
+    """Starts the programs of one test in the ordinary way. `Service` and mount(8) always do."""
+    monkeypatch.setenv(UNFORKED, "1")
+
+
 def mount_aspen(mount: Mount, *arguments: str) -> subprocess.CompletedProcess[str]:
+    environment = {**os.environ, **mount.environment}
     return subprocess.run(
-        [sys.executable, "-m", "aspenfs.cli.mount", *arguments],
-        env={**os.environ, **mount.environment},
+        forked([sys.executable, "-m", "aspenfs.cli.mount", *arguments], environment),
+        env=environment,
         capture_output=True,
         text=True,
         timeout=60,
@@ -115,6 +122,7 @@ def test_umount_of_a_busy_mount_is_refused_and_changes_nothing(own_mount: Mount)
     own_mount.stop()
 
 
+@pytest.mark.usefixtures("unforked")
 def test_after_a_lazy_umount_open_files_work_until_the_last_is_closed(own_mount: Mount) -> None:
     pid = own_mount.pid
     with open(own_mount.mountpoint / "files" / "f", "wb", buffering=0) as file:
@@ -174,6 +182,7 @@ def test_a_failed_start_in_the_foreground_tells_systemd_and_stderr_why(
     assert status in text
 
 
+@pytest.mark.usefixtures("unforked")
 def test_second_daemon_on_a_state_directory_is_refused_with_the_pid_of_the_first(
     own_mount: Mount, unmounted: Mount
 ) -> None:
@@ -194,6 +203,7 @@ def test_second_mount_at_one_place_is_refused(own_mount: Mount, unmounted: Mount
     own_mount.assert_healthy()
 
 
+@pytest.mark.usefixtures("unforked")
 def test_stale_mount_of_a_killed_daemon_is_removed_at_the_next_start(own_mount: Mount) -> None:
     (own_mount.mountpoint / "files" / "f").write_bytes(b"kept")
     inside = own_mount.mountpoint / "files" / "inside"
@@ -444,7 +454,7 @@ def test_clients_that_die_inside_a_call_do_no_harm(own_mount: Mount) -> None:
         "import os, sys\nf = open(sys.argv[1], 'wb', 0)\nwhile True: os.pwrite(f.fileno(), bytes(3 << 20), 0)"
     )
     path = files / "f"
-    for _ in range(5):
+    for _ in range(sized(2, long=5)):
         with subprocess.Popen([sys.executable, "-c", script, str(path)]) as client:
             assert wait_for(lambda: path.exists() and path.stat().st_size > 0, 30)
             client.kill()
@@ -475,6 +485,7 @@ def work(files: Path, count: int) -> None:
             os.stat(files / "missing")
 
 
+@pytest.mark.usefixtures("unforked")
 def test_ten_thousand_operations_leave_no_descriptors_and_no_memory_behind(own_mount: Mount) -> None:
     files = own_mount.mountpoint / "files"
     work(files, OPERATIONS)  # until caches, pools and the log's first segments have their size

@@ -15,6 +15,7 @@ from tests.mount.mounting import Mount, alive, wait_for
 pytestmark = pytest.mark.mount
 CHUNK = 1 << 20
 RECOVERY_S = 60.0
+NOISE = random.Random(0).randbytes(CHUNK + 100_000)
 
 
 @pytest.fixture
@@ -30,7 +31,8 @@ def small(disk: Path) -> Iterator[Mount]:
 
 
 def content(number: int, size: int = CHUNK) -> bytes:
-    return random.Random(number).randbytes(size)
+    """Begins at another byte for each number, so no two files share a chunk."""
+    return NOISE[number : number + size]
 
 
 def refusal(call: Callable[[], object]) -> int:
@@ -172,7 +174,9 @@ def test_daemon_killed_with_a_full_disk_comes_back_with_everything(small: Mount)
     assert_clean(small)
 
 
-def test_topics_can_be_limited_and_deleted_after_a_restart_on_a_full_disk(small: Mount) -> None:
+def test_topics_can_be_limited_and_deleted_after_a_restart_on_a_full_disk(small: Mount, disk: Path) -> None:
+    with (disk / "ballast").open("wb") as file:  # only so that the disk is full sooner
+        os.posix_fallocate(file.fileno(), 0, 120 * CHUNK)
     topic = small.mountpoint / "topics/t"
     topic.mkdir()
     (topic / "publish").write_text("old\nnew\n")

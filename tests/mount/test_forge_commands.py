@@ -10,6 +10,7 @@ import pytest
 
 from tests.cli.calling import REFUSED, Aspen
 from tests.features.forge.gits import commit, git, make, refused, run
+from tests.mount.forking import forked
 from tests.mount.mounting import BIN, Mount
 
 _numbers = itertools.count(1)
@@ -17,9 +18,10 @@ ALICE, BOB = 1234, 2345
 
 
 def says_no(mount: Mount, *arguments: str) -> str:
+    environment = {**os.environ, **mount.environment}
     done = subprocess.run(
-        [str(BIN / "aspen"), *arguments],
-        env={**os.environ, **mount.environment},
+        forked([str(BIN / "aspen"), *arguments], environment),
+        env=environment,
         input=b"",
         capture_output=True,
         timeout=60,

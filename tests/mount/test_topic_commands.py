@@ -14,6 +14,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.console.client import ControlClient
 from tests.mount.commanding import expect
+from tests.mount.forking import forked
 from tests.mount.mounting import BIN, Mount, alive, wait_for
 
 pytestmark = pytest.mark.mount
@@ -25,15 +26,16 @@ class Desk:
     def __init__(self, mount: Mount, client: ControlClient) -> None:
         self.mount, self.client = mount, client
 
-    def start(self, words: str, *more: str) -> "subprocess.Popen[bytes]":
+    def start(self, words: str, *more: str, forks: bool = False) -> "subprocess.Popen[bytes]":
         command, pipe = [str(BIN / "aspen"), "topic", *words.split(), *more], subprocess.PIPE
-        return subprocess.Popen(
-            command, env={**os.environ, **self.mount.environment}, stdin=pipe, stdout=pipe, stderr=pipe
-        )
+        environment = {**os.environ, **self.mount.environment}
+        if forks:  # not for tests that send it signals
+            command = forked(command, environment)
+        return subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, stderr=pipe)
 
     def run(self, words: str, *more: str, stdin: bytes = b"", code: int = 0) -> bytes:
         """What it printed; on standard error if it is to fail."""
-        with self.start(words, *more) as process:
+        with self.start(words, *more, forks=True) as process:
             try:
                 out, err = process.communicate(stdin, timeout=60)
             finally:

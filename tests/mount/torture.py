@@ -20,6 +20,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tests.mount.forking import forked
 from tests.mount.load import Job, look
 from tests.mount.load_model import Model, Operation, Seen
 from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
@@ -177,9 +178,10 @@ class Torture:
         starting.communicate(timeout=WAIT_S)
 
     def _check(self, *arguments: str) -> None:
+        environment = {**os.environ, **self.mount.environment}
         done = subprocess.run(
-            [str(BIN / "aspen"), "check", *arguments],
-            env={**os.environ, **self.mount.environment},
+            forked([str(BIN / "aspen"), "check", *arguments], environment),
+            env=environment,
             capture_output=True,
             text=True,
             timeout=WAIT_S,
