@@ -178,8 +178,12 @@ def test_etcd_14685_crash_in_each_step_of_taking_over_a_state_transfer(power: bo
 
 @pytest.mark.parametrize("power", [True, False], ids=["power", "process"])
 def test_etcd_14098_14143_16596_node_starts_after_a_crash_anywhere_in_its_first_steps(power: bool) -> None:
-    """First start, first entries, segments that roll: at every operation of the disk."""
-    for operation in range(1, 70):
+    """First start, first entries, segments that roll: at every operation of the disk.
+
+    By default the two kinds of crash take turns; `tools/test --long` has both at each.
+    """
+    step = sized(2, long=1)
+    for operation in range(1 + power % step, 70, step):
         with Scenario(3, seed=operation, started=False, **SMALL) as scenario:
             machine = scenario.cluster.machines[2]
             (machine.disk.crash_at if power else machine.disk.kill_at)(operation)

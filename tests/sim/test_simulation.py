@@ -51,7 +51,7 @@ def test_course_of_events_does_not_depend_on_hashes() -> None:
         "print([run(everything(seed, 1500)).transcript for seed in (5, 6, 7)])"
     )
     outputs = set()
-    for seed in ("0", "1", "4711"):
+    for seed in ("0", "1", "4711")[: sized(2, long=3)]:
         environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(ROOT)}
         done = subprocess.run(
             [sys.executable, "-c", program],

@@ -84,14 +84,16 @@ def test_any_bytes_are_refused(data: bytes, start: bytes) -> None:
 
 
 def test_memory_does_not_grow_with_the_file() -> None:
+    count = sized(128, long=512)  # at least twice the memory that is allowed
+
     def pieces() -> Iterator[bytes]:
-        for _ in range(512):
+        for _ in range(count):
             yield bytes(CHUNK_BYTES)
 
     tracemalloc.start()
     try:
         whole = file.encrypt(pieces(), [CLASSIC.recipient], ENTROPY, armored=True)
-        assert sum(map(len, file.decrypt(whole, [CLASSIC]))) == 512 * CHUNK_BYTES
+        assert sum(map(len, file.decrypt(whole, [CLASSIC]))) == count * CHUNK_BYTES
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
     finally:
         tracemalloc.stop()
