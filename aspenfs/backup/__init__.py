@@ -1,3 +1,4 @@
-"""Backups of a whole cluster in one file: writing, verifying and restoring them, and recovery from quorum
-loss.
+"""Backups of a whole cluster in one file: writing, verifying and restoring them.
+
+Recovery from the loss of a majority is here too, since both make a new cluster (docs/dev/design/backup.md).
 """

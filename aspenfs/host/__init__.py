@@ -1,3 +1,4 @@
-"""The local host: disk, clock, entropy, memory, processes, the state directory, and small shared
-encodings.
+"""The local host: its disk, clock, entropy, memory and processes, and the state directory.
+
+Small encodings that several packages share are here too.
 """

@@ -1,11 +1,5 @@
-"""The stream of events: what the log changed, in one order on all nodes (docs/dev/design/events.md).
+"""Reads the journal of changes as a stream of events, in one order on all nodes.
 
-envelope.py        an event, its position, and its CloudEvents form
-selection.py       the filter by type and subject
-stream.py          reading, waiting, and the cursors of registered followers
-journal_reader.py  reading the rows that `kv/journal.py` writes
-maintenance.py     trimming and stopping the journal
-decoder.py         how a tree turns changes of rows into events
-kv_events.py       the decoder of keys and leases
-cluster_events.py  the decoder of cluster/; other features bring their own decoders
+Start with `stream.py`. Keys, leases and the cluster are decoded here; features bring the decoders of their
+own rows. See docs/dev/design/events.md.
 """

@@ -1,7 +1,4 @@
-"""secrets/ as files. Each user appears to own the secrets that the policies allow that user to access.
+"""What the mount shows in secrets/. Each user appears to own the secrets that the policies allow that user.
 
-tree.py           the tree, which dispatches each path to a view
-engine_view.py    the interface of a view
-request_files.py  files that take a request
-kv.py, kv_history.py, pki.py, transit.py, plain_keys.py, system.py    the views
+`tree.py` dispatches each path to the view of its engine; `engine_view.py` has the interface of a view.
 """

@@ -1,12 +1,6 @@
-"""The forge's web pages (docs/forge/pages.md), built on `features/site/web/`.
+"""The forge's web pages (docs/forge/pages.md), built on `features/site/`.
 
-section.py            maps addresses to pages; the list of repositories
-repository_visit.py   the context of a request for a page of one repository
-files.py              directories, files, blame, downloads
-commits.py            logs, commits, comparisons, branches and tags
-items.py              lists of issues and patches, and the page of each
-actions.py            the forms on that page
-filters.py            template filters, which run in the rendering process
+Start with `section.py`, which maps addresses to pages.
 """
 
 from __future__ import annotations
