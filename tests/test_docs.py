@@ -1,6 +1,7 @@
-"""The documentation: lines of one width, links that lead somewhere, decisions with a status."""
+"""The documentation: lines of one width, links and names that exist, decisions with a status."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -66,3 +67,36 @@ def test_pages_that_the_code_names_exist() -> None:
     }
     assert found
     assert not [(page, source) for page, source in found if not list(ROOT.glob(f"{page}*"))]
+
+
+# Folders of the mount, of git and of a state directory, and names that other projects define.
+FOREIGN = {
+    *("blobs/", "forge/app/", "objects/pack/", "refs/patches/", "sys/"),
+    *("ConfState", "DeprecationWarning", "Exception", "ForgetLeader", "HttpOnly", "ListBucketResult"),
+    *("Origin", "Protocol", "RssAnon", "Secure", "Task", "VmRSS"),
+}
+
+
+def test_paths_and_classes_in_the_pages_for_developers_exist() -> None:
+    """A path may lack its beginning. The member in `Class.member` must occur in the file of that class."""
+    files = [path for place in ("aspenfs", "docs", "tests", "tools") for path in (ROOT / place).rglob("*")]
+    paths = "".join(f"/{path.relative_to(ROOT)}/\n" for path in files if "__pycache__" not in path.parts)
+    classes = defaultdict(str)
+    for source in map(Path.read_text, (ROOT / "aspenfs").rglob("*.py")):
+        for name in re.findall(r"^class (\w+)", source, re.MULTILINE):
+            classes[name] += source
+
+    def exists(name: str) -> bool:
+        if re.fullmatch(r".*\.py|(aspenfs|tests|tools)/.*|[a-z_]{2,}(/\w+)*/", name):
+            return name in FOREIGN or "NAME" in name or f"/{name.rstrip('/')}/" in paths
+        if found := re.fullmatch(r"([A-Z]+[a-z]\w*)(?:\.(\w+))?(\(.*)?", name):
+            return found[1] in FOREIGN or bool(re.search(rf"\b{found[2] or found[1]}\b", classes[found[1]]))
+        return True
+
+    missing = []
+    for page in [ROOT / "CONTRIBUTING.md", *(ROOT / "docs/dev").rglob("*.md")]:
+        names = re.findall(r"`([^`\s]+)[^`]*`", prose(page))
+        if page.name == "adding-a-tree.md":  # its example is not part of the source
+            names = [name for name in names if "note" not in name.lower()]
+        missing += [(page.name, name) for name in names if not exists(name)]
+    assert not missing

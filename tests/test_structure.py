@@ -1,4 +1,4 @@
-"""The shape of the source, and the page that leads through it."""
+"""The shape of the source, and the pages that lead through it."""
 
 import ast
 import re
@@ -6,6 +6,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
+import pytest
 
 ROOT = Path(__file__).parents[1]
 
@@ -22,8 +23,9 @@ def functions_of(path: str) -> set[str]:
     }
 
 
-def test_the_path_of_a_write_names_functions_that_exist() -> None:
-    page = (ROOT / "docs/dev/design/write-path.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize("tour", ["architecture.md", "design/write-path.md"])
+def test_tours_name_functions_that_exist(tour: str) -> None:
+    page = (ROOT / "docs/dev" / tour).read_text(encoding="utf-8")
     named = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", page)
     assert len(named) == page.count(".py`") > 0
     assert not [(name, path) for name, path in named if name not in functions_of(path)]
