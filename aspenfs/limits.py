@@ -1,5 +1,6 @@
-"""All limits and timeouts of aspenfs, each with its unit and its reason. Their relations are asserted at the
-end.
+"""The limits and timeouts that several modules share, each with its unit and its reason.
+
+Their relations are asserted at the end. A bound that only one module enforces stands in that module.
 """
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -20,7 +21,7 @@ XATTR_VALUE_BYTES_MAX = 64 * KIB  # XATTR_SIZE_MAX of the kernel
 XATTR_LIST_BYTES_MAX = 64 * KIB  # XATTR_LIST_MAX
 XATTR_BYTES_MAX = 1 * MIB  # all values of an inode: one transaction removes them with it
 LINKS_MAX = 65_000  # as ext4
-INLINE_WRITE_BYTES_MAX = 16 * KIB  # larger writes are stored as chunks (measured threshold)
+INLINE_WRITE_BYTES_MAX = 16 * KIB  # writes of this size or more are stored as chunks (measured threshold)
 INLINE_EXTENT_BYTES_MAX = 64 * KIB  # an extent grown by small appends becomes a chunk at this size
 CHUNK_BYTES_MAX = 1 * MIB  # one chunk; also FUSE's max_write
 COPY_BYTES_MAX = 1 * GIB  # per copy_file_range(2), which is uninterruptible; the caller repeats the call

@@ -44,7 +44,7 @@ class Command(NamedTuple):
     `time_ns` is log time in commands about leases (`log_clock.py`), and otherwise the proposer's wall clock.
 
     Bodies: TXN (compares, then, else_); LEASE_GRANT (lease, ttl_ms); LEASE_KEEPALIVE and LEASE_REVOKE
-    (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and CHECKPOINT (); LIFE, which
+    (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and CHECKPOINT (); EPOCH, which
     begins a writer epoch, (node, lease, position); GROUP (node, lease, after, last, fences, operations).
     """
 
