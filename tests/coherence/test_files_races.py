@@ -14,8 +14,9 @@ from tests.coherence.holding import workers
 from tests.coherence.hosts import Hosts, run, together
 from tests.features.files.core.volumes import CALLER, losing_races
 from tests.features.subject import Mounted, whole
+from tests.sizes import sized
 
-SEEDS = range(20)
+SEEDS = range(sized(8, long=20))
 DEFAULT_ACL = acl.pack([acl.AclEntry(1, 6, 0), acl.AclEntry(4, 0, 0), acl.AclEntry(32, 0, 0)])
 
 

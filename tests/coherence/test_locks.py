@@ -16,8 +16,9 @@ from aspenfs.vfs.lock_table import END_MAX, Lock
 from tests.coherence.hosts import Host, Hosts, run, together, until
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
+from tests.sizes import sized
 
-SEEDS = range(6)
+SEEDS = range(sized(2, long=6))
 CUT_OFF_S = 2 * SESSION_TTL_MS / 1000
 
 
