@@ -4,7 +4,6 @@ daemon.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.features.secrets.service.audit.trail import AuditTrail
     from aspenfs.features.secrets.tree.tree import SecretsTree
-
-log = logging.getLogger(__name__)
 
 LOOK_S: Final = 10  # between two looks whether anything is due
 
@@ -139,10 +136,13 @@ def _startup(resources: Resources, tree: SecretsTree) -> Startup | None:
 
 async def _run(resources: Resources, tree: SecretsTree) -> None:
     """Runs the audit trail's tasks and the periodic maintenance. Seals the node when it is cancelled."""
+    import logging
+
     import trio
 
     from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 
+    log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(tree.core)
     try:
         async with trio.open_nursery() as nursery:
