@@ -49,6 +49,7 @@ def test_a_tree_in_one_folder_and_one_line(tmp_path):
     replace(tmp_path / "aspenfs/limits.py", r"^CHUNK_PIN_S = \d+", f"CHUNK_PIN_S = {PIN_S}")
     replace(tmp_path / "aspenfs/limits.py", r"^PROPOSAL_TIMEOUT_MS = [\d_]+", "PROPOSAL_TIMEOUT_MS = 2_900")
     replace(tmp_path / "aspenfs/limits.py", r"^AHEAD_NO_SPACE_MS = [\d_]+", "AHEAD_NO_SPACE_MS = 2_800")
+    replace(tmp_path / "aspenfs/chunks/replication/garbage.py", r"^PERIOD_S: .*", "PERIOD_S = 0.5")
 
     with Cluster(3) as cluster:
         for node in cluster:

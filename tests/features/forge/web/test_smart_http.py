@@ -109,9 +109,10 @@ def raising(failure: Any) -> Any:
          {"features.forge.core.history.OUTPUT_BYTES_MAX": 1}, 413, "too large to blame"),
         ("/forge/r/-/patches/1", b"body=long", {"features.site.web.site.FORM_BYTES_MAX": 1}, 413, "shorten"),
         ("/forge/r/-/patches/1/changes", None,
-         {"forge.history.History.diff": raising(errors.NotSupported("no git"))}, 200, "'failure': 'no git'"),
+         {"features.forge.core.history.GitHistory.diff": raising(errors.NotSupported("no git"))},
+         200, "'failure': 'no git'"),
         ("/forge/r/-/patches/1", b"body=my+text",
-         {"runtime.pages.renderers.Renderers.render": raising(errors.Overloaded())}, 503, "my text"),
+         {"features.site.web.renderers.RendererPool.render": raising(errors.Overloaded())}, 503, "my text"),
     ],
 )  # fmt: skip
 @in_team
@@ -190,7 +191,7 @@ async def test_a_fetch_that_wants_nothing_gets_an_empty_answer(
 @pytest.mark.parametrize(
     ("name", "value", "cause"),
     [
-        ("quarantine.PACK_BYTES_MAX", 1, "push older commits first"),
+        ("receive_pack.PACK_BYTES_MAX", 1, "push older commits first"),
         ("receive_pack.change_refs", raising(errors.OutcomeUnknown("no leader")), "`git ls-remote` shows"),
     ],
 )
