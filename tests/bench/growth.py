@@ -1,15 +1,15 @@
 """Measures how the cost of an operation grows with the number of files, on clusters of three nodes.
 
-For each size: one node is made and filled while it is alone, and then two further nodes join it by
-ticket. All clusters stay mounted and are measured in one interleaved run: each round does each operation at
-each of them in turn, on the leader's mount and on a follower's, on files at random over all (directories of
-1,000; every fourth file has 1 KiB). What is printed is the median of the rounds' operations/s, and the
-cost: the median of the rounds' ratios to the smallest size. At most 1.5 is the aim. Beside the time stands
-the CPU time that the three daemons of a cluster take for an operation, which a busy machine disturbs less.
+For each size: one node is made and filled while it is alone, and then two further nodes join it by ticket.
+All clusters stay mounted and are measured in one interleaved run: each round does each operation at each of
+them in turn, on the leader's mount and on a follower's, on files at random over all (directories of 1,000;
+every fourth file has 1 KiB). What is printed is the median of the rounds' operations/s, and the cost: the
+median of the rounds' ratios to the smallest size. At most 1.5 is the aim. Beside the time stands the CPU time
+that the three daemons of a cluster take for an operation, which a busy machine disturbs less.
 
-What has nothing to do with growth is kept alike: the directories that a batch touches are looked up before
-it is timed. For with other hosts the kernel asks again for a name after a second, and in a large set of
-files each one is in another directory. So a cold stat is one LOOKUP at any size, not one or two.
+What has nothing to do with growth is kept alike: the directories that a batch touches are looked up before it
+is timed. For with other hosts the kernel asks again for a name after a second, and in a large set of files
+each one is in another directory. So a cold stat is one LOOKUP at any size, not one or two.
 
 After Ctrl-C, the rounds so far are reported. A million files take two to three minutes to make, and 2.3 GiB
 on three nodes; a round of the three sizes takes a minute.

@@ -1,10 +1,10 @@
 """Measures the network between two nodes.
 
-Two processes on loopback, one node each. The figures are the round trip of a Raft
-message and of a small request (µs, p50 and p99), requests a second from 1, 16 and 64 tasks, and bulk
-requests of 1 MiB (MiB/s, CPU ms per MiB at each end). Beside the network of `cluster/peers`, in the same
-interleaved run, the two other ways that were thought of: trio.SSLStream, and threads with blocking
-sockets; each on an idle loop and on one that is busy with other tasks.
+Two processes on loopback, one node each. The figures are the round trip of a Raft message and of a small
+request (µs, p50 and p99), requests a second from 1, 16 and 64 tasks, and bulk requests of 1 MiB (MiB/s, CPU
+ms per MiB at each end). Beside the network of `cluster/peers`, in the same interleaved run, the two other
+ways that were thought of: trio.SSLStream, and threads with blocking sockets; each on an idle loop and on one
+that is busy with other tasks.
 """
 
 import argparse

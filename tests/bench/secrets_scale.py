@@ -1,8 +1,9 @@
 """Measures whether operations on secrets cost more on a node that holds many of them.
 
-Mounts two nodes and fills each with so many secrets of 1 KiB, as many certificates, and a tenth as many
-tokens. Then it restarts them and measures each operation on both in turn. The figures are the daemon's CPU
-time, which depends far less on other load than elapsed time does. Needs root, and some minutes to fill.
+Mounts two nodes and fills them with --small and --large secrets of 1 KiB, as many certificates, and a tenth
+as many tokens. Then it restarts them and measures each operation on both in turn. The figures are the
+daemon's CPU time, which depends far less on other load than elapsed time does. Needs root, and some minutes
+to fill.
 """
 
 import argparse

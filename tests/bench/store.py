@@ -1,8 +1,7 @@
 """Measures the store of one node, without mount or control socket.
 
-The figures are microseconds per accepted and per committed transaction, committed
-transactions a second from 1, 16 and 128 tasks, how long the loop is held up while many keys are
-applied, and memory with many keys.
+The figures are microseconds per accepted and per committed transaction, committed transactions a second from
+1, 16 and 128 tasks, how long the loop is held up while many keys are applied, and memory with many keys.
 """
 
 import argparse
