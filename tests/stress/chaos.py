@@ -25,7 +25,7 @@ from tests.mount.chaos import USABLE_S, Broken, Chaos, Report
 from tests.mount.clusters import MODES
 from tools.harness.figures import print_values, save
 
-QUICK = "--minutes 0.1 --usable-s 60"
+QUICK = "--minutes 0.3 --usable-s 60"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -53,7 +53,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def summarise(report: Report) -> dict[str, str]:
-    usable = sorted(report.usable_s)
+    usable = sorted(report.usable_s) or ["-"]  # a short run may end before its first fault
     rows: list[tuple[str, str]] = [
         ("faults", f"{sum(report.faults.values()):,}"),
         *((f"  {kind}", f"{count:,}") for kind, count in sorted(report.faults.items())),
