@@ -255,7 +255,7 @@ def test_a_release_that_a_full_disk_refuses_on_a_node_alone_is_repeated() -> Non
 
 def test_a_request_that_loses_every_race_is_refused() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
-        with losing_races(a.volume), pytest.raises(errors.NoLocks, match="changed by others"):
+        with losing_races(a.volume), pytest.raises(errors.NoLocks, match="others change it"):
             await a.tree.lock(INO, lock(), waits=False)
         assert await tries(b, INO, lock())
 
