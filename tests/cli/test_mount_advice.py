@@ -23,7 +23,9 @@ def given(directory: StateDirectory, options: str = "", spec: str = "demo") -> M
 
 @pytest.fixture(autouse=True)
 def fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty one, on a host whose root asks and has the mount helper."""
+    """An empty one, on a host whose root asks and has the mount helper, and never ran `tools/up`."""
+    find = last_mount.find
+    monkeypatch.setattr(last_mount, "find", lambda directory: None if directory == USUAL else find(directory))
     monkeypatch.setattr(mount_advice, "FSTAB", tmp_path / "fstab")
     monkeypatch.setattr(mount_advice, "HELPER", Path("/bin/true"))
     monkeypatch.setattr(os, "geteuid", lambda: 0)

@@ -4,9 +4,12 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.mount.mounting import ROOT, Mount
 
 
+@pytest.mark.usefixtures("unforked")  # tools/up recognizes a daemon by its command line
 def test_a_node_comes_back_where_it_was_mounted(tmp_path: Path) -> None:
     """Whoever has mounted it, and however it ended; the name of its cluster is known by then."""
     mount = Mount()

@@ -24,7 +24,8 @@ from aspenfs.features.hooks.service.ownership import BEAT_S, SILENCE_S, HookOwne
 from aspenfs.features.hooks.service.scheduler import HookScheduler
 from aspenfs.features.hooks.service.service import HookService
 from aspenfs.features.hooks.service.supervisor import GRACE_S
-from aspenfs.features.hooks.tree.files import DIRECTORY, DRAFTS_MAX, HookFiles
+from aspenfs.features.hooks.tree.files import DRAFTS_MAX, HookFiles
+from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
 from aspenfs.vfs.tree import SetAttr
@@ -337,7 +338,7 @@ async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: 
     with pytest.raises(errors.AlreadyExists):
         files.create(b"h.toml", os.O_EXCL, owner)
     with pytest.raises(errors.IsADirectory):
-        files.open(DIRECTORY, os.O_RDONLY, owner)
+        files.open(SUBDIRECTORY, os.O_RDONLY, owner)
     with pytest.raises(errors.NotSupported):  # truncate(2)
         files.setattr((await files.lookup(b"h.toml")).ino, SetAttr(size=0), owner)
     for number in range(DRAFTS_MAX + 1):
