@@ -19,6 +19,7 @@ from tests.features.subject import whole
 from tests.sizes import sized
 
 SEEDS = range(sized(2, long=6))
+INCREMENTS = sized(4, long=10)  # by each of six owners
 CUT_OFF_S = 2 * SESSION_TTL_MS / 1000
 
 
@@ -58,7 +59,7 @@ def test_a_counter_under_a_lock_loses_nothing(seed: int, flock: bool, waits: boo
 
         async def count(host: Host, owner: int) -> None:
             file = await host.tree.open(ino, os.O_RDWR, CALLER)
-            for _ in range(10):
+            for _ in range(INCREMENTS):
                 while True:
                     with suppress(errors.WouldBlock):
                         await host.tree.lock(ino, lock(owner, flock=flock), waits=waits)
@@ -73,7 +74,7 @@ def test_a_counter_under_a_lock_loses_nothing(seed: int, flock: bool, waits: boo
             *[lambda host=host, owner=owner: count(host, owner) for host in (a, b, c) for owner in (1, 2)]
         )
         await hosts.everywhere()
-        assert await a.mounted.read(b"counter") == b"60"
+        assert await a.mounted.read(b"counter") == b"%d" % (6 * INCREMENTS)
         assert list(hosts.rows(layout.LOCK_PREFIX)) == []
 
     with_hosts(test, seed)

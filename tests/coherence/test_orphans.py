@@ -14,8 +14,9 @@ from aspenfs.vfs.tree import OpenFile
 from tests.coherence.hosts import Host, Hosts, run, together, until
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
+from tests.sizes import sized
 
-SEEDS = range(10)
+SEEDS = range(sized(4, long=10))
 DATA = b"z" * 30_000
 LONG_S = 30.0  # for all housekeeping to be over
 

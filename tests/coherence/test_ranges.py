@@ -14,6 +14,7 @@ from tests.coherence.hosts import Host, Hosts, together
 from tests.coherence.test_orphans import DATA, LONG_S, SEEDS, inodes, left_over, with_hosts
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
+from tests.sizes import sized
 
 MIB = 1 << 20
 
@@ -41,7 +42,7 @@ def test_a_file_without_a_name_stays_as_long_as_it_is_open(seed: int, open_s: fl
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.2, 0.4, 0.5, 0.6, 0.8, 1.0, 1.2, 5.0])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, long=5)))
 def test_a_file_that_gets_its_name_late_lives_by_it_alone(seed: int, delay_s: float) -> None:
     """Also if its host is just about to hold it as an orphan."""
 

@@ -15,8 +15,9 @@ from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.hosts import Host, Hosts, run, together
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import User, whole
+from tests.sizes import sized
 
-SEEDS = range(10)
+SEEDS = range(sized(4, long=10))
 CREATE = os.O_CREAT | os.O_RDWR
 NOBODY = 0xFFFFFFFF
 NAMED = [

@@ -82,7 +82,8 @@ def change(batch: Batch) -> LogChange:
 @pytest.mark.parametrize("power", [True, False], ids=["power", "process"])
 def test_etcd_13766_state_and_applied_index_are_never_apart(power: bool) -> None:
     """The process dies in each effect of applying under load; what is found is the state of its index."""
-    for effect in range(1, 60, 2):
+    step = sized(6, long=2)
+    for effect in range(1 + sized(3, long=0) * power, 60, step):
         with Scenario(3, seed=effect, flush_ns=5 * MS) as scenario:
             leader = scenario.leader()
             machine = scenario.cluster.machines[scenario.others(leader)[effect % 2]]
@@ -180,10 +181,12 @@ def test_etcd_14685_crash_in_each_step_of_taking_over_a_state_transfer(power: bo
 def test_etcd_14098_14143_16596_node_starts_after_a_crash_anywhere_in_its_first_steps(power: bool) -> None:
     """First start, first entries, segments that roll: at every operation of the disk.
 
-    By default the two kinds of crash take turns; `tools/test --long` has both at each.
+    By default the two kinds of crash take turns, and later on only every third operation has one;
+    `tools/test --long` has both at each.
     """
-    step = sized(2, long=1)
-    for operation in range(1 + power % step, 70, step):
+    first = range(1 + sized(1, long=0) * power, 19, sized(2, long=1))
+    later = range(19 + sized(3, long=0) * power, 70, sized(6, long=1))
+    for operation in (*first, *later):
         with Scenario(3, seed=operation, started=False, **SMALL) as scenario:
             machine = scenario.cluster.machines[2]
             (machine.disk.crash_at if power else machine.disk.kill_at)(operation)

@@ -10,8 +10,8 @@ from aspenfs.sim.simulation import SimPlan, plan, run
 from tests.sizes import sized
 
 STEPS = 4_000
-SEEDS = sized(20, long=240)
-BLOCK = 20
+SEEDS = sized(8, long=240)
+BLOCK = min(SEEDS, 20)
 
 # seed, steps: what it showed when it was first run.
 FOUND = [

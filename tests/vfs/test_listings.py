@@ -11,6 +11,7 @@ import trio.testing
 from aspenfs.vfs import listings
 from aspenfs.vfs.listings import DOTS_BYTES, FIRST, Listings, place_of, used_after
 from aspenfs.vfs.tree import Tree
+from tests.sizes import sized
 
 NODE = 1
 PAGE = 4096
@@ -67,7 +68,7 @@ def test_positions_are_positive_and_fit_63_bits() -> None:
     trio.run(main)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(sized(2, long=6)))
 @pytest.mark.parametrize("forget", [False, True])
 def test_what_stays_is_given_once_though_names_come_and_go(seed: int, forget: bool) -> None:
     """Several readers, each with its own pace; in between everything that is kept may be thrown away."""
@@ -314,15 +315,16 @@ def test_names_of_equal_hashes_are_all_given(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_directory_larger_than_a_stretch_takes_a_few_passes() -> None:
     async def main() -> None:
-        tree = Flat(*many(20_000))
+        count = sized(4_000, long=20_000)
+        tree = Flat(*many(count))
         yields = 0
 
         async def yield_to_loop() -> None:
             nonlocal yields
             yields += 1
 
-        kept = Listings(yield_to_loop, names_max=20_000, stretch_max=5_000, step=1_000)
-        assert len(set(await rest(kept, tree, 0, 100))) == 20_000
+        kept = Listings(yield_to_loop, names_max=count, stretch_max=count // 4, step=count // 20)
+        assert len(set(await rest(kept, tree, 0, 100))) == count
         assert 4 <= tree.passes <= 6
         assert yields >= tree.passes * 20
         kept.end(tree, NODE, 1 << 62)

@@ -12,8 +12,9 @@ from aspenfs.kv.apply import state_hash
 from aspenfs.kv.memory_store import MemoryStore
 from tests.cluster.store.driver import load
 from tests.kv.subject import FakeClock, FakeEntropy
+from tests.sizes import sized
 
-ROUNDS = 10
+ROUNDS = sized(5, long=10)
 
 
 def _start(directory: Path) -> "subprocess.Popen[bytes]":

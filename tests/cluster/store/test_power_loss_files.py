@@ -57,7 +57,7 @@ def test_what_comes_back_is_a_prefix_with_everything_that_was_fsynced(
     place: Path, power: bool, seed: int
 ) -> None:
     first, last = undisturbed(place, seed)
-    step = sized(13, long=7) if power else 29
+    step = sized(23, long=7) if power else sized(47, long=29)
     for at in range(first + 1 + seed, last + 1, step):
         disk = SimDisk(at)
         life = Life(place / str(at), disk, seed, BURSTS)

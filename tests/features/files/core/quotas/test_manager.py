@@ -18,6 +18,7 @@ from tests.coherence.hosts import Hosts, run, together
 from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
 from tests.features.files.core.volumes import losing_races
 from tests.features.subject import ROOT
+from tests.sizes import sized
 
 
 @alone_and_in_a_cluster
@@ -282,7 +283,8 @@ def test_usage_equals_a_recount_after_random_work_on_several_hosts(mode: str, se
 
     async def test(hosts: Hosts) -> None:
         a, *others = some = await admins(hosts, mode, 3)
-        assert await together(*(partial(_random_work, one, 100, links=links) for one in some)) == [None] * 3
+        work = [partial(_random_work, one, sized(50, long=100), links=links) for one in some]
+        assert await together(*work) == [None] * 3
         if not hosts.alone:
             others[0].host.kill()
         await trio.sleep(60)
