@@ -33,7 +33,10 @@ _sockets: list[str] = []  # of the running server
 
 @contextmanager
 def serving() -> Iterator[None]:
-    """Runs the server, so that `forked` uses it."""
+    """Runs the server, so that `forked` uses it, unless it runs already."""
+    if _sockets:
+        yield
+        return
     with (
         tempfile.TemporaryDirectory(prefix="aspen-fork-") as directory,
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,

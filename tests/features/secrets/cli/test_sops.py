@@ -18,6 +18,8 @@ from aspenfs.features.secrets.cli.sops_files import memory_directory
 from aspenfs.features.secrets.cli.sops_keys import unwrap
 from tests.cli.calling import USAGE, Aspen
 from tests.features.secrets.core.sops.sealing import KEYS, RECIPIENTS, VECTORS, original, sealed
+from tests.mount import forking
+from tests.mount.mounting import BIN, ROOT
 
 PLAIN = "# The database\ndb:\n  user: app\n  password: hunter2   # change it\nport: 5432\n"
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -30,17 +32,29 @@ def environment(tmp_path: Path) -> dict[str, str]:
     return {"HOME": str(tmp_path / "home"), "SOPS_AGE_KEY": KEYS[0], **inherited}
 
 
+@pytest.fixture(scope="module")
+def fork_server() -> Iterator[None]:
+    with forking.serving():
+        yield
+
+
 @pytest.fixture
-def run(tmp_path: Path, environment: dict[str, str]) -> Run:
+def run(tmp_path: Path, environment: dict[str, str], fork_server: None) -> Run:
     """The command, in `tmp_path`; `code` is its exit code. Nothing may ever show a secret key."""
 
     def run(
         *arguments: str, code: int = 0, given: str = "", **changed: str
     ) -> subprocess.CompletedProcess[str]:
+        variables = environment | changed
+        if arguments[0] == "exec-env":  # replaces its process, which a forked one cannot report
+            line = command(*arguments)
+        else:
+            variables["PYTHONPATH"] = str(ROOT)
+            line = forking.forked([str(BIN / "aspen"), "secrets", "sops", *arguments], variables)
         done = subprocess.run(
-            command(*arguments),
+            line,
             cwd=tmp_path,
-            env=environment | changed,
+            env=variables,
             input=given,
             text=True,
             capture_output=True,
