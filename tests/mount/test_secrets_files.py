@@ -41,11 +41,8 @@ def here(mount: Mount) -> Path:
 
 def sh(here: Path, script: str, *, uid: int = 0) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["bash", "-c", script],
+        ["setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", "bash", "-c", script],
         cwd=here,
-        user=uid,
-        group=uid,
-        extra_groups=[],
         capture_output=True,
         text=True,
         timeout=30,

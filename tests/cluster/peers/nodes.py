@@ -183,6 +183,7 @@ def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
                 await test(*arguments, **named)
 
         gc.collect()  # what others left behind would go meanwhile
+        gc.freeze()  # so that the next collections look only at what is new
         before = descriptors()
         trio.run(main)
         gc.collect()

@@ -25,14 +25,13 @@ def run(
     **environment: str,
 ) -> "subprocess.CompletedProcess[bytes]":
     """Both outputs together, as `stdout`."""
+    if uid:  # with `user=`, subprocess would copy this large process, which costs far more than git does
+        command = ("setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", *command)
     return subprocess.run(
         command,
         cwd=directory,
         input=stdin,
         env={"PATH": os.environ["PATH"], **PLAIN, **environment},
-        user=uid,
-        group=uid,
-        extra_groups=[],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         timeout=timeout_s,
@@ -70,5 +69,6 @@ def commit(directory: Path, name: str, text: str, *, uid: int = 0) -> str:
     path.write_text(text)
     os.chown(path, uid, uid)
     git(directory, "add", "-A", uid=uid)
-    git(directory, "commit", "-q", "-m", f"{name}: {text.strip()[:20]}", uid=uid)
+    message = f"{name}: {text.strip()[:20]}"
+    git(directory, "-c", "maintenance.auto=false", "commit", "-q", "-m", message, uid=uid)
     return git(directory, "rev-parse", "HEAD", uid=uid)
