@@ -16,7 +16,7 @@ import random
 import stat
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
@@ -42,7 +42,7 @@ class Job(NamedTuple):
     model: Model
     mountpoint: str
     state: str
-    aspen: str
+    aspen: Sequence[str]  # the command
     journal: str
     stop: str  # the worker ends when this file is there
 
@@ -326,7 +326,7 @@ class Worker:
     def _do_put(self, path: str, seed: int, size: int) -> None:
         """The command asks again by itself when the daemon is back; then it is done once all the same."""
         done = subprocess.run(
-            [self.job.aspen, "--state-dir", self.job.state, "kv", "put", key(path).decode(), "-"],
+            [*self.job.aspen, "--state-dir", self.job.state, "kv", "put", key(path).decode(), "-"],
             input=pattern(seed, size),
             capture_output=True,
             timeout=60,

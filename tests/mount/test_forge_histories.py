@@ -81,7 +81,9 @@ def test_the_history_of_this_project_comes_and_goes_unchanged(mount: Mount, tmp_
         or run(ROOT, "git", "rev-parse", "--is-shallow-repository").stdout != b"false\n"
     ):
         pytest.skip("this copy of the project does not have its history")
-    bare, head = mount.aspen("forge", "create", "own").decode().strip(), git(ROOT, "rev-parse", "HEAD")
+    bare = mount.aspen("forge", "create", "own").decode().strip()
+    commits = git(ROOT, "rev-list", "--first-parent", "--reverse", "HEAD").split()
+    head = commits[: sized(200, long=len(commits))][-1]
     git(ROOT, "push", "--no-verify", bare, f"{head}:refs/heads/main")
     git(tmp_path, "clone", "--bare", "--no-local", bare, "back")
     assert git(tmp_path / "back", "rev-list", "--objects", "main") == git(ROOT, "rev-list", "--objects", head)

@@ -17,6 +17,7 @@ from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import ProxyNetwork
 from tests.mount.smart_http import Server
+from tests.sizes import sized
 
 FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
 PROTECTED = [{"refs": "refs/heads/main", "fast_forward": True}]
@@ -199,11 +200,11 @@ def test_pages_show_the_newest_tag_and_name_a_guessed_encoding(server: Server, a
         assert server.ask(name + page, ann)[1].count("not UTF-8") == count, page
 
 
-def test_over_100_mb_go_both_ways_and_a_client_that_leaves_frees_its_copy(
+def test_a_large_pack_goes_both_ways_and_a_client_that_leaves_frees_its_copy(
     server: Server, ann: str, work: Path
 ) -> None:
     name = server.create()
-    (work / "large").write_bytes(os.urandom(101 << 20))
+    (work / "large").write_bytes(os.urandom(sized(40, long=101) << 20))  # above HTTP_BODIES_BYTES_MAX
     git(work, "config", "core.compression", "0")
     tip = commit(work, "f", "large")
     server.git(work, "push", server.url(name, ann), "main")

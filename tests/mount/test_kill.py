@@ -4,9 +4,10 @@ import pytest
 
 from tests.mount.mounting import Mount
 from tests.mount.torture import Torture
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
-ROUNDS = 5  # tools/stress torture does more
+ROUNDS = sized(3, long=5)  # the third also kills a start; tools/stress torture does more
 
 
 @pytest.mark.timeout(400)  # a quarter of a minute on an idle machine

@@ -119,7 +119,7 @@ class Torture:
                 model,
                 str(self.mount.mountpoint),
                 str(self.mount.state),
-                str(BIN / "aspen"),
+                forked([str(BIN / "aspen")], {**os.environ, **self.mount.environment}),
                 str(base / f"journal-{number}"),
                 str(base / "stop"),
             )

@@ -39,7 +39,7 @@ def load(world: World, rng: random.Random, nodes: Sequence[Node]) -> Iterator[Pa
                 world.workers[number],
                 str(node.mountpoint),
                 str(node.state),
-                str(BIN / "aspen"),
+                [str(BIN / "aspen")],
                 f"{file}-journal",
                 str(stop),
             )
