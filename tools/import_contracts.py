@@ -21,7 +21,8 @@ def violations(graph, features):
             for imported in sorted(graph.find_modules_directly_imported_by(module)):
                 other = ".".join(imported.split(".")[:3])
                 if other in folders and other not in allowed:
-                    yield f"{module} imports {imported}, which is not in `requires` of {folder}.feature"
+                    needed = other.rpartition(".")[2]
+                    yield f"{module} imports {imported}, but {folder}.feature has no {needed!r} in `requires`"
 
 
 class RequiredFeatures(Contract):

@@ -49,6 +49,8 @@ for _record in records():
 class _Seconds(click.FloatRange):
     """Converts a duration such as 30s or 5m, or any number, to seconds."""
 
+    name = "time like 30, 500ms or 5m"  # as click words a refusal: "is not a valid ..."
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         seconds = parse_duration_s(value.strip().lower()) if isinstance(value, str) else None
         return super().convert(value if seconds is None else seconds, param, ctx)

@@ -56,7 +56,7 @@ def test_a_bare_number_is_seconds(option):
 @pytest.mark.parametrize("option", NEED_A_UNIT, ids=str)
 def test_an_age_after_which_something_is_deleted_is_never_guessed(option):
     for text in ("14", "6M", "-1d", "1h30", "1y", ""):
-        with pytest.raises(click.BadParameter, match="is not a time like"):
+        with pytest.raises(click.BadParameter, match=r"is not a time like .* needs a unit"):
             seconds(*option, text)
     assert seconds(*option, "0") == 0
     assert seconds(*option, "1us") > 0

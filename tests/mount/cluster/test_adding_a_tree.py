@@ -63,7 +63,7 @@ def test_a_tree_in_one_folder_and_one_line(tmp_path):
         for node in cluster:
             assert node.sh("ls") == "cluster\nfiles\nforge\nkv\nnotes\nsecrets\ntopics\n"
             assert read(node, "key") == b"the key is under the mat\n"
-            assert "aspen_notes_total 2" in node.sh("cat cluster/metrics")
+            assert "aspen_notes_stored 2" in node.sh("cat cluster/metrics")
         assert b"Write the note NAME" in first.aspen("notes", "put", "--help")
         assert b"Texts for everybody: put." in first.aspen("--help")
 
