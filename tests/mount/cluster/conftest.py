@@ -9,11 +9,22 @@ from collections.abc import Iterator
 
 import pytest
 
+from aspenfs.limits import WAL_FRAME_BYTES_MAX
+from tests.mount import forking
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import Network, usable_network
 
 NODES = 3
 PLACES = 5
+
+
+@pytest.fixture(scope="module", autouse=True)
+def small_log(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Spares each new node filling 128 MiB with zeros, if the test file sets SMALL_LOG."""
+    with pytest.MonkeyPatch.context() as patch:
+        if getattr(request.module, "SMALL_LOG", False):
+            patch.setenv(forking.SEGMENT_BYTES, str(2 * WAL_FRAME_BYTES_MAX))
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -9,10 +9,12 @@ import shutil
 
 import pytest
 
+from tests.mount import forking
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import ROOT, Mount
 
 pytestmark = pytest.mark.mount
+SMALL_LOG = True
 PIN_S = 12  # instead of two minutes: after that only a count keeps a chunk
 LARGE, LARGER = (random.Random(seed).randbytes(200_000 + seed) for seed in (1, 2))
 
@@ -51,7 +53,7 @@ def test_a_tree_in_one_folder_and_one_line(tmp_path):
     replace(tmp_path / "aspenfs/limits.py", r"^AHEAD_NO_SPACE_MS = [\d_]+", "AHEAD_NO_SPACE_MS = 2_800")
     replace(tmp_path / "aspenfs/chunks/replication/garbage.py", r"^PERIOD_S: .*", "PERIOD_S = 0.5")
 
-    with Cluster(3) as cluster:
+    with forking.serving(tmp_path), Cluster(3) as cluster:
         for node in cluster:
             node.environment["PYTHONPATH"] = str(tmp_path)
         first, second, third = cluster.start()

@@ -5,8 +5,10 @@ import pytest
 from aspenfs.limits import RAFT_LOG_BYTES_MAX
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
+SMALL_LOG = True
 WHOLE_STATE = "the log does not reach back: fetching the state"
 
 
@@ -34,9 +36,10 @@ def outrun_log(writer: Node, present: list[Node], directory: str) -> None:
 
 def test_node_that_was_away_for_a_while_catches_up_by_the_log(cluster: Cluster) -> None:
     gone, other = away(cluster)
-    other.sh("mkdir -p files/away; for i in $(seq 100); do echo $i > files/away/$i; done")
+    count = sized(20, long=100)
+    other.sh(f"mkdir -p files/away; for i in $(seq {count}); do echo $i > files/away/$i; done")
     gone.start()
-    assert gone.sh("cat files/away/* | sort -n | tail -1") == "100\n"
+    assert gone.sh("cat files/away/* | sort -n | tail -1") == f"{count}\n"
     cluster.wait_healthy()
     assert WHOLE_STATE not in gone.new_log()
 

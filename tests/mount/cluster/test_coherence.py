@@ -134,7 +134,7 @@ except OSError:
 def test_what_is_made_and_removed_is_seen_at_once_by_who_looks_then(cluster: Cluster) -> None:
     first, second, _ = cluster
     first.sh("mkdir files/seen")
-    count = sized(10, long=30)
+    count = sized(5, long=30)
     for n in range(count):
         first.sh(f"echo {n} > files/seen/{n}")
         assert second.sh("ls files/seen | wc -l").strip() == str(n + 1)
@@ -210,7 +210,7 @@ def steps():
         yield data[:5].decode(), len(data), len(set(data[i:i + 5] for i in range(0, len(data), 5)))
 """
     with holding(first, write) as writer, holding(second, read) as one, holding(third, read) as other:
-        for _ in range(sized(25, long=60)):
+        for _ in range(sized(20, long=60)):
             n = int(writer())
             for reader in (one, other):
                 assert eval(reader()) == (f"{n:05d}", n * 250, 1)
@@ -233,7 +233,7 @@ def steps():
             yield len(file.read())
 """
     with holding(first, write) as writer, holding(second, read) as reader:
-        for _ in range(40):
+        for _ in range(sized(15, long=40)):
             size = int(writer())
             assert int(reader()) == size
 
@@ -363,7 +363,7 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
     git = "git -c user.name=t -c user.email=t@example.org -c safe.directory='*' -C files/work"
     first.sh("mkdir files/work")
     first.sh(f"{git} init -q -b main && echo 0 > files/work/f && {git} add f && {git} commit -qm 0")
-    last = sized(4, long=8)
+    last = sized(2, long=8)
     for n in range(1, last + 1):
         node = (first, second)[n % 2]
         node.sh(
@@ -508,7 +508,7 @@ def steps():
 """
     with holding(first, replace) as replaced, holding(second, append) as appended:
         replaced()
-        for _ in range(sized(40, long=99)):
+        for _ in range(sized(20, long=99)):
             appended()
             replaced()
             assert eval(appended()) == "new\nmore\n"
@@ -539,7 +539,7 @@ while time.monotonic() < end or done <= 20:
     done += 1
 print(done)
 """
-    seconds = str(sized(4, long=15))
+    seconds = str(sized(2, long=15))
     work = [
         lambda n=node, k=k: int(python(n, script, str(n.number * 10 + k), seconds, timeout_s=90))
         for node in cluster
@@ -667,7 +667,7 @@ def test_each_opendir_sees_what_another_host_has_made(cluster: Cluster) -> None:
     first, second, third = cluster
     count = sized(100, long=500)  # with these long names, a listing of several pages
     first.sh(f"mkdir files/listed && cd files/listed && for n in $(seq {count}); do : > {'a' * 130}$n; done")
-    turns = [(first, second), (second, third), (third, first)] * sized(2, long=5)
+    turns = [(first, second), (second, third), (third, first)] * sized(1, long=5)
     for names, (changes, looks) in enumerate(turns, count + 1):
         python(looks, f"for _ in range(5): assert len(os.listdir('listed')) == {names - 1}")
         changes.sh(f"echo > files/listed/b{names}")

@@ -95,7 +95,11 @@ def test_a_leader_of_which_one_direction_is_cut_does_not_stop_the_others(
 
 def test_after_the_end_of_all_nodes_everything_is_there(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
-    leader.sh("mkdir files/kept && cp -r /etc/ssl files/kept/ 2>/dev/null; echo v > kv/kept")
+    leader.sh(
+        "for size in 0 1 5000 20000 200000 1500000; do\n"
+        "    mkdir -p files/kept/$size; head -c $size /dev/urandom > files/kept/$size/f\n"
+        "done; echo v > kv/kept"
+    )
     wanted = leader.sh("find files/kept -type f | sort | xargs md5sum")
     digests = cluster.digests()
     for node in cluster:

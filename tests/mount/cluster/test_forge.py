@@ -1,13 +1,18 @@
 """One git repository on three hosts, by unmodified git."""
 
 import itertools
+import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import PLAIN
+from tests.features.forge.gits import PLAIN, commit, git, make, refused
 from tests.mount.clusters import Cluster, Node
+from tests.sizes import sized
 
+SMALL_LOG = True
 _numbers = itertools.count(1)
 
 
@@ -67,3 +72,33 @@ def test_a_push_lists_no_refs_twice_and_others_list_a_symbolic_ref_at_once(
     assert second.sh(f"{listing}; {listing}").split() == ["main", "main"]
     first.sh(f"git -C {bare} symbolic-ref refs/heads/alias refs/heads/main")
     assert second.sh(listing).split() == ["alias", "main"]
+
+
+def test_pushes_and_clones_go_on_during_gc_and_space_returns(cluster: Cluster, tmp_path: Path) -> None:
+    """One host collects while another one pushes and a third one clones."""
+    cluster[1].call("forge.create", name="collected", timeout_s=60)
+    pushed, read = (cluster[number].mountpoint / "forge/collected.git" for number in (2, 3))
+    local = make(tmp_path / "work")
+    large = commit(local, "large", os.urandom(200_000).hex())
+    git(local, "push", str(pushed), "main:mistake", "main~1:refs/heads/main")
+    git(local, "push", str(pushed), ":mistake")
+    git(local, "reset", "--hard", "main~1")
+
+    def push_and_clone() -> None:
+        for number in range(sized(3, long=6)):
+            head = commit(local, "f", f"push {number}")
+            git(local, "push", str(pushed), "main")
+            git(tmp_path, "clone", "--bare", "--no-local", str(read), head)
+            assert git(tmp_path / head, "rev-parse", "main") == head
+
+    with ThreadPoolExecutor(1) as pool:
+        users = pool.submit(push_and_clone)
+        while not users.done():
+            assert not cluster[1].call("forge.gc", name="collected", keep_s=0, timeout_s=60)["dropped"]
+        users.result()
+    after = cluster[1].call("forge.gc", name="collected", keep_s=0, force=True, timeout_s=60)
+    assert (after["dropped"], after["packs"], after["retired_bytes"]) == (3, 1, 0)
+    assert after["bytes"] < 20_000
+    assert git(read, "fsck", "--full") == ""
+    refused(read, "cat-file", "-e", large)
+    cluster[1].call("forge.delete", name="collected", timeout_s=60)

@@ -12,7 +12,10 @@ from pathlib import Path
 
 from tests.features.forge.gits import PLAIN
 from tests.mount.clusters import Cluster, Node
+from tests.sizes import sized
 
+SMALL_LOG = True
+STEP = sized(4, long=6)  # changes after each event: more than the one that each host had under way
 WRITER = """
 cd {path} || exit 1
 tree=$(git hash-object -t tree -w /dev/null)
@@ -80,15 +83,15 @@ def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Pat
     first_commit(first, "race")
     writers = Writers(cluster, "race", tmp_path)
     try:
-        grows(cluster, writers, 12)
+        grows(cluster, writers, sized(6, long=12))
         cluster.wait_leader().insist("leader", "transfer")
-        grows(cluster, writers, 6)
+        grows(cluster, writers, STEP)
         refused_without_fault = writers.refused()
 
         cluster.isolate(cluster.wait_leader())
-        grows(cluster, writers, 6)
+        grows(cluster, writers, STEP)
         cluster.mend()
-        grows(cluster, writers, 6)
+        grows(cluster, writers, STEP)
 
         lock = f"{third.mountpoint}/forge/race.git/refs/heads/main.lock"
         script = f"set -C; until exec 9>{lock}; do sleep 0.01; done 2>/dev/null; echo locked; read"
@@ -97,7 +100,7 @@ def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Pat
             assert holder.stdout is not None
             assert holder.stdout.readline() == b"locked\n"
             os.kill(third.pid, signal.SIGKILL)
-            grows(cluster, writers, 6)
+            grows(cluster, writers, STEP)
         third.kill()
         third.start()
         cluster.wait_healthy()

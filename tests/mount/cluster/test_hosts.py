@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.mount,
     pytest.mark.skipif(not namespaces_work(), reason="hosts need network namespaces"),
 ]
+SMALL_LOG = True
 CLONE = 4
 
 
@@ -26,13 +27,14 @@ class Found(Node):
         return ["--name", f"n{self.number}"]
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def network() -> HostNetwork:
     return HostNetwork(CLONE)
 
 
-@pytest.fixture
-def cluster(network: HostNetwork) -> Iterator[Cluster]:
+@pytest.fixture(scope="module")
+def shared_cluster(network: HostNetwork) -> Iterator[Cluster]:
+    """A host keeps the address that a test has given it, so each test uses new ones."""
     with Cluster(3, network=network) as cluster:
         for number in cluster.nodes:
             cluster[number].close()
@@ -105,10 +107,13 @@ def test_a_host_that_listens_at_an_address_it_lost_says_what_to_do(
     third.stop()
     settings = json.loads((third.state / "peer.json").read_text())
     (third.state / "peer.json").write_text(json.dumps({**settings, "listen": "10.77.0.3:7420"}))
-    move(network, 3, "10.77.0.33")
+    move(network, 3, "10.77.0.35")
     assert "mount with -o listen=" in third.start_refused()
-    third.start("listen=10.77.0.33")
+    third.start("listen=10.77.0.35")
     cluster.wait_healthy()
+    third.stop()
+    (third.state / "peer.json").write_text(json.dumps(settings))  # it listens at every address again
+    third.start()
 
 
 def test_a_clone_of_a_host_is_refused_and_named_and_the_host_goes_on(

@@ -20,10 +20,12 @@ from tests.mount.mounting import ROOT
 from tests.sizes import sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
+SMALL_LOG = True
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
-TIMES = sized(40, long=1000)  # of each host
+TIMES = sized(15, long=1000)  # of each host
 # The mounts of a test that takes too long are aborted, so it extends its deadline after each part.
-PARTS = sized(2, long=5)
+PARTS = sized(1, long=5)
+TRANSACTIONS = sized(6, long=10)  # of each host in each part
 GONE_S = SESSION_TTL_MS / 1000  # after which others get the locks of a host that is gone
 SPARE_S = 10.0  # to notice that, and for the start of programs on a busy machine
 
@@ -91,12 +93,13 @@ def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:
     cluster[1].sh(f'{sys.executable} -c "{make}"')
     for _ in range(PARTS):
         cluster.extend()
-        everywhere(cluster, "sqlite", "files/db", "10")
+        everywhere(cluster, "sqlite", "files/db", str(TRANSACTIONS))
     queries = "'select n from counter', 'select count(*) from log', 'pragma integrity_check'"
     shown = f"*[c.execute(query).fetchone()[0] for query in ({queries})]"
     look = f"import sqlite3; c = sqlite3.connect('files/db'); print({shown})"
+    total = len(cluster) * PARTS * TRANSACTIONS
     for node in cluster:
-        assert node.sh(f'{sys.executable} -c "{look}"') == f"{30 * PARTS} {30 * PARTS} ok\n"
+        assert node.sh(f'{sys.executable} -c "{look}"') == f"{total} {total} ok\n"
 
 
 def test_of_three_cron_jobs_one_runs(cluster: Cluster) -> None:

@@ -7,9 +7,11 @@ from tests.chunks.bucket.servers import Rclone, SeaweedFS
 from tests.mount.clusters import Cluster
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
+from tests.sizes import sized
 
+SMALL_LOG = True
 URL = "s3://chunks/demo"
-SIZE = 40 * MIB
+SIZE = sized(28, long=40) * MIB  # of a file; a cache holds 16
 
 
 def test_a_cluster_outgrows_its_hosts() -> None:

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.mount.clusters import Cluster
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
+SMALL_LOG = True
 MODE = "mixed"
 
 
@@ -111,7 +113,9 @@ def test_a_call_after_a_change_elsewhere_ends_as_on_a_local_disk(
     cluster: Cluster, tmp_path: Path, tree: str, changer: int
 ) -> None:
     differences = []
-    for number, (change, call) in enumerate(CASES):
+    # `nowsync` alters how a change arrives, not what follows it. Every second case still has each change.
+    step = sized(2, long=1) if cluster[changer].is_nowsync else 1
+    for number, (change, call) in enumerate(CASES[step - 1 :: step]):
         local, name = tmp_path / str(number), f"{tree}/{number}"
         expected = outcome(local, local, change, call)
         got = outcome(cluster[changer].mountpoint / name, cluster[3].mountpoint / name, change, call)

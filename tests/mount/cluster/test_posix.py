@@ -14,11 +14,16 @@ from tests.mount.mounting import ROOT
 from tests.sizes import sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
+SMALL_LOG = True
 
 # What would take minutes here, and what is true a second later only: an orphan counts until all let go of it.
 LEFT_OUT: Final = ("ext4", "a_large_directory", "emptied_while", "inodes_are_counted")
-# Cases about one file, which the random calls below cover on several mounts. They run with --long.
-LONG_ONLY: Final = ("test_attributes.py", "test_data.py", "test_ranges.py", "test_xattr.py")
+# These run with --long: cases about one file, which the random calls below cover on several mounts, and cases
+# that make hundreds of names for a question that a single node answers in the same way.
+LONG_ONLY: Final = (
+    "test_attributes.py", "test_data.py", "test_ranges.py", "test_xattr.py",
+    "seekdir_returns", "names_of_any_bytes", "a_path_of_path_max",
+)  # fmt: skip
 
 
 def test_a_mount_of_several_answers_as_one_alone_does() -> None:
@@ -46,7 +51,7 @@ def test_random_calls_on_three_strict_mounts_have_the_outcomes_of_ext4(ext4: Pat
                 first, *others = (cluster[number].mountpoint / f"files/{seed}/in" for number in order)
                 for place in (right, first):
                     place.mkdir(parents=True)
-                Differential(right, first, seed, others, users=True).run(sized(300, long=750))
+                Differential(right, first, seed, others, users=True).run(sized(150, long=750))
             assert len(set(cluster.digests().values())) == 1
     finally:
         os.umask(before)

@@ -10,14 +10,17 @@ import pytest
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount
 from tests.mount.places import ext4_directory
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
+SMALL_LOG = True
 
-# $1 names the directory that this run makes.
+ROUNDS = sized(5, long=20)
+# $1 names the directory that this run makes, and $2 is the number of rounds.
 SCRIPT = r"""
 set -eu
 exec 9>>lock
-for round in $(seq 20); do
+for round in $(seq $2); do
     flock 9
     count=$(cat count 2>/dev/null || echo 0)
     echo $((count + 1)) > count
@@ -61,7 +64,7 @@ flock -n inner true && echo "free again"
 
 
 def run_script(directory: Path, name: str, *place: str) -> str:
-    command = [*place, "bash", "-c", SCRIPT, "script", name]
+    command = [*place, "bash", "-c", SCRIPT, "script", name, str(ROUNDS)]
     done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False, timeout=100)
     assert done.returncode == 0, (done.stdout, done.stderr)
     return done.stdout
@@ -70,7 +73,7 @@ def run_script(directory: Path, name: str, *place: str) -> str:
 def test_a_script_does_the_same_on_ext4_on_a_node_alone_and_on_three_hosts(cluster: Cluster) -> None:
     with ext4_directory() as right:
         expected = run_script(right, "a")
-        assert (right / "count").read_text() == "20\n"
+        assert (right / "count").read_text() == f"{ROUNDS}\n"
     assert "sparse has holes" in expected
     assert "locked for others" in expected
 
@@ -90,4 +93,4 @@ def test_a_script_does_the_same_on_ext4_on_a_node_alone_and_on_three_hosts(clust
     with ThreadPoolExecutor() as pool:
         assert list(pool.map(on, (1, 2, 3))) == [expected] * 3
     for node in cluster:
-        assert node.sh("cat files/count") == "60\n"
+        assert node.sh("cat files/count") == f"{3 * ROUNDS}\n"

@@ -5,8 +5,8 @@ Imports take four fifths of the CPU time of a daemon's start, and nearly all of 
 caller's namespaces, descriptors and environment, but the server's /proc/PID/cmdline, /proc/PID/environ and
 memory, and it ends without Python's clean-up. Tests that depend on those use the fixture `unforked`.
 
-Programs start in the ordinary way outside pytest, from a shell script, with another PYTHONPATH (an earlier
-release, a `sitecustomize`), and everywhere with ASPEN_TEST_UNFORKED=1.
+Programs start in the ordinary way outside pytest, from a shell script, with a PYTHONPATH that has no server
+(a `sitecustomize`), and everywhere with ASPEN_TEST_UNFORKED=1.
 """
 
 import os
@@ -22,19 +22,19 @@ from typing import Final
 from aspenfs.cli.mount import MALLOC_ENVIRONMENT
 
 UNFORKED: Final = "ASPEN_TEST_UNFORKED"
+SEGMENT_BYTES: Final = "ASPEN_TEST_SEGMENT_BYTES"  # sets the size of a forked daemon's log segments
 _HERE: Final = Path(__file__).parent
-_ROOT: Final = str(_HERE.parents[2])
 _PROGRAMS: Final = {
     (str(Path(sys.executable).with_name("aspen")),): "aspenfs.cli.aspen",
     (sys.executable, "-m", "aspenfs.cli.mount"): "aspenfs.cli.mount",
 }
-_sockets: list[str] = []  # of the running server
+_sockets: dict[str, str] = {}  # of the running servers, by PYTHONPATH
 
 
 @contextmanager
-def serving() -> Iterator[None]:
-    """Runs the server, so that `forked` uses it, unless it runs already."""
-    if _sockets:
+def serving(source: Path = _HERE.parents[2]) -> Iterator[None]:
+    """Runs a server for the package in `source`, which may be an earlier release, unless one runs already."""
+    if str(source) in _sockets:
         yield
         return
     with (
@@ -44,21 +44,22 @@ def serving() -> Iterator[None]:
         listener.bind(f"{directory}/socket")
         listener.listen()
         command = [sys.executable, "-P", str(_HERE / "server.py")]
-        environment = {**MALLOC_ENVIRONMENT, **os.environ, "PYTHONPATH": _ROOT}
+        environment = {**MALLOC_ENVIRONMENT, **os.environ, "PYTHONPATH": str(source)}
         with subprocess.Popen(command, stdin=listener, stdout=subprocess.PIPE, env=environment, cwd="/"):
-            _sockets.append(listener.getsockname())
+            _sockets[str(source)] = listener.getsockname()
             listener.close()  # if the server fails, clients are refused and do not wait
             try:
                 yield
             finally:
-                _sockets.pop()
+                del _sockets[str(source)]
 
 
 def forked(command: Sequence[str], environment: Mapping[str, str]) -> Sequence[str]:
     """Returns a command that does the same through the server, or `command` if there is none."""
-    if _sockets and environment.get("PYTHONPATH") == _ROOT and not environment.get(UNFORKED):
+    server = _sockets.get(environment.get("PYTHONPATH", ""))
+    if server and not environment.get(UNFORKED):
         for start, module in _PROGRAMS.items():
             if tuple(command[: len(start)]) == start:
-                client = [sys.executable, "-I", "-S", str(_HERE / "client.py"), _sockets[0]]
+                client = [sys.executable, "-I", "-S", str(_HERE / "client.py"), server]
                 return [*client, module, *command[len(start) :]]
     return command

@@ -21,7 +21,6 @@ from pathlib import Path
 
 import aspenfs
 from aspenfs.cli import mount
-from aspenfs.daemon.readiness import READY_FD_VARIABLE
 
 CLIENT = [sys.executable, "-I", "-S", str(Path(__file__).with_name("client.py"))]
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -29,7 +28,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def import_all(package) -> None:
     for found in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
-        if found.name not in ("aspenfs.sim", "aspenfs.fuse.libtap"):
+        if not found.name.endswith((".sim", ".libtap")):
             module = importlib.import_module(found.name)
             if found.ispkg:
                 import_all(module)
@@ -59,10 +58,19 @@ def adopt(connection: socket.socket) -> str:
         os.dup2(descriptor, number)
         os.close(descriptor)
     for descriptor in descriptors[3:]:
-        os.environ[READY_FD_VARIABLE] = str(descriptor)
+        os.environ["ASPEN_READY_FD"] = str(descriptor)
     sys.stdin = open(0, closefd=False)  # noqa: SIM115 – for the life of the process
     sys.argv = [module, *arguments]
     return module
+
+
+def shrink_log() -> None:
+    """Gives the log the segment size that the environment names, if any (`forking.SEGMENT_BYTES`)."""
+    module = sys.modules.get("aspenfs.cluster.store.node_store")  # earlier releases lack it
+    if module and (size := os.environ.get("ASPEN_TEST_SEGMENT_BYTES")):
+        defaults = module.NodeStore.open.__kwdefaults__
+        assert "segment_bytes" in defaults
+        defaults["segment_bytes"] = int(size)
 
 
 def run(connection: socket.socket) -> None:
@@ -70,6 +78,7 @@ def run(connection: socket.socket) -> None:
     code = 1
     try:
         module = adopt(connection)
+        shrink_log()
         # The client sends nothing more, so only its end raises SIGIO, which ends this process too.
         fcntl.fcntl(connection, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(connection, fcntl.F_SETFL, os.O_ASYNC)

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.mount import releases
+from tests.mount import forking, releases
 from tests.mount.life.run import EPISODES, Life
 from tests.sizes import sized
 
@@ -15,13 +15,13 @@ SLOW = {"trickle", "idle", "rotate", "fill"}  # each takes up to a minute by its
 @pytest.mark.timeout(900)  # the episode that is under way at the end is finished
 def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
     """A slow machine has fewer episodes in that time."""
-    report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=sized(20, long=60))
+    report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=sized(12, long=60))
     assert report.episodes
     assert report.findings == []
 
 
 def test_it_finds_that_release_0_2_0_drops_accepted_writes_under_a_quota_and_goes_on() -> None:
-    with closing(releases.SECOND()) as release:
+    with closing(releases.SECOND()) as release, forking.serving(release.path):
         report = Life(SEED, nodes=2, mode="wsync", release=release).run({"quota", "check"}, rounds=1)
     assert {finding.episode for finding in report.findings} == {"quota"}
     assert all("write(2) accepted" in finding.text for finding in report.findings)

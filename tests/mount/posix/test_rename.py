@@ -18,8 +18,9 @@ from tests.mount.posix.calls import (
     renameat2,
     touch,
 )
+from tests.sizes import sized
 
-SAVES, ROUNDS = 600, 50
+SAVES, ROUNDS = sized(200, long=600), sized(20, long=50)
 
 
 def test_a_file_moves_within_and_between_directories(here: Path) -> None:
@@ -252,7 +253,7 @@ def test_rename_is_atomic_for_a_reader(here: Path) -> None:
     pid = os.fork()
     if pid == 0:
         try:
-            for number in range(1, 400):
+            for number in range(1, sized(200, long=400)):
                 touch(here / "next", b"%d" % (number % 10) * 1000)
                 os.rename(here / "next", here / "current")
         finally:
