@@ -9,21 +9,21 @@ import pytest
 
 from aspenfs.host import installed
 from aspenfs.kv import levels
-from tests.mount import forking, releases
+from tests.mount import releases
 from tests.mount.cluster.test_catching_up import WHOLE_STATE
 from tests.mount.cluster.test_delegations import ACCEPTED, held_directory
 from tests.mount.clusters import Cluster, Node
 from tests.mount.releases import Release, upgrade
 
 pytestmark = pytest.mark.mount
-SMALL_LOG = True
 REFUSED = "install the release there that the members run"
 
 
 @pytest.fixture(scope="module")
 def old_release() -> Iterator[Release]:
-    with closing(releases.FIRST()) as release, forking.serving(release.path):
-        yield release
+    release = releases.FIRST()
+    yield release
+    release.close()
 
 
 def level(node: Node) -> int:
@@ -255,7 +255,7 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
 
 def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: Cluster) -> None:
     first, second, last = cluster = own_cluster
-    with closing(releases.SECOND()) as release, forking.serving(release.path):
+    with closing(releases.SECOND()) as release:
         for node in cluster:
             release.used_by(node)
         cluster.start()
