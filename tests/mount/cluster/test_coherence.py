@@ -14,6 +14,8 @@ from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.clusters import Cluster, Node
 from tests.sizes import sized
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 KEPT_S = 1.0  # names and attributes in another host's kernel
 GRACE_S = 1.5  # and what two busy cores may add

@@ -7,6 +7,8 @@ import pytest
 from tests.mount.clusters import Cluster, Ended, Node
 from tests.sizes import sized
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 FAILOVER_S = 2.0  # from the leader's death to the first write at another node that has returned
 ATTEMPTS = 4  # on a busy machine the programs alone may take as long, or an election comes to nothing

@@ -12,6 +12,8 @@ import pytest
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import BIN, alive
 
+SMALL_LOG = True
+
 Start = Callable[..., Any]
 HOLD = ("--", "sh", "-c", "echo $ASPEN_LOCK_TOKEN; read line; exit 7")
 

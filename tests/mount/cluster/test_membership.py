@@ -14,6 +14,8 @@ from aspenfs.host.system import SystemEntropy
 from tests.mount.clusters import NAME, Cluster, Node
 from tests.mount.mounting import alive
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 
 

@@ -18,6 +18,8 @@ from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import usable_network, without_mounts
 from tests.mount.older.sitecustomize import RELEASE
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 ROOT = Path(__file__).parents[3]
 OLDER = {RELEASE: "6.1.0-32-amd64", "PYTHONPATH": f"{ROOT}/tests/mount/older:{ROOT}"}

@@ -12,6 +12,8 @@ import pytest
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import PORT, Network
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 
 

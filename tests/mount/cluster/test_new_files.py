@@ -12,6 +12,8 @@ from tests.mount.cluster.test_coherence import at_once, holding, python
 from tests.mount.clusters import Cluster, Node
 from tests.sizes import sized
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 ROUNDS = sized(50, long=150)  # of races for a name
 RACES_S = 60.0

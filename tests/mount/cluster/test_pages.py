@@ -7,6 +7,8 @@ from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import free_port
 from tests.web.test_certificate import make
 
+SMALL_LOG = True
+
 
 def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(tmp_path: Path) -> None:
     make(tmp_path / "tls", "localhost")

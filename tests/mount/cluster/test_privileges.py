@@ -11,6 +11,8 @@ from tests.mount.cluster.test_coherence import at_once, python
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import Network
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 
 USER = 1000

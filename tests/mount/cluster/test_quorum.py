@@ -12,6 +12,8 @@ import pytest
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from tests.mount.clusters import Cluster, Ended
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 TIMED_OUT = os.strerror(errno.ETIMEDOUT)
 PATIENCE_S = PROPOSAL_TIMEOUT_MS / 1000

@@ -8,6 +8,8 @@ import pytest
 
 from tests.mount.clusters import Cluster
 
+SMALL_LOG = True
+
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
 
 LARGE = "head -c 3000000 /dev/urandom > files/large; sha256sum files/large > files/sum"

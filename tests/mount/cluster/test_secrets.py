@@ -10,6 +10,8 @@ import pytest
 from aspenfs import errors
 from tests.mount.clusters import Cluster, Node
 
+SMALL_LOG = True
+
 KEYS: dict[int, Sequence[str]] = {}  # by the daemon that made them: the cluster is shared by all tests
 
 

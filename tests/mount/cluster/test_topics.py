@@ -15,6 +15,8 @@ from aspenfs.console.client import ControlClient
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 
+SMALL_LOG = True
+
 pytestmark = pytest.mark.mount
 
 

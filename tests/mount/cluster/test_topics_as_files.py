@@ -12,6 +12,8 @@ from tests.mount.cluster.test_secrets_page import type_in
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 
+SMALL_LOG = True
+
 PAGE = (ROOT / "docs/events/files.md").read_text()
 
 
