@@ -1,6 +1,6 @@
 """Keeps imports working that were written against release 0.2.0.
 
-`moved.txt` lists the modules that have moved since, and the names that have changed. The first use of an old
+`moved.txt` lists the modules that have moved since, and the names that have changed. Each import of an old
 name looks up the new one, and gives a DeprecationWarning that names it. `aspenfs/__init__.py` installs the
 finder. No module of this package uses an old name.
 """

@@ -29,9 +29,7 @@ class Resources:
     usage: Callable[[], Usage]  # of the disk under the state directory
     directory: Path  # of the state: for a feature that keeps files of this node alone
     mount: Mount = field(default_factory=Mount)  # what the kernel has cached of the tree, and how to drop it
-    trees: Mapping[str, Tree] = field(
-        default_factory=dict
-    )  # those made before, by the name of their directory
+    trees: Mapping[str, Tree] = field(default_factory=dict)  # for trees written for 0.2.0; use `part`
     required: Sequence[object] = ()  # the parts of the features in `Feature.requires`
     decoders: Callable[[], Sequence[EventDecoder]] = tuple  # makes those of all features
     metrics: Callable[[], Mapping[str, Any]] | None = None  # more than the status has

@@ -28,6 +28,7 @@ from aspenfs.chunks.core.rows import CHUNK_EXTENT as CHUNK_EXTENT
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.core.rows import EXTENT_CHUNK as EXTENT_CHUNK
 from aspenfs.chunks.core.rows import EXTENT_PREFIX as EXTENT_PREFIX
+from aspenfs.chunks.core.rows import I64 as I64
 
 ROOT: Final = 1
 FIRST_ID: Final = 16  # ids below are reserved
@@ -69,7 +70,6 @@ DIRECTORY: Final = 0o4  # the type bits of a mode, shifted right by 12
 ORPHAN_LIVE, ORPHAN_GOING = b"", b"\1"  # a node may still hold it; its deletion has begun
 
 U32 = struct.Struct("<I").pack
-I64 = struct.Struct("<q").pack
 TIMES2 = struct.Struct("<qq").pack  # mtime and ctime lie side by side
 
 

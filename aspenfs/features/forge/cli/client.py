@@ -16,6 +16,7 @@ from aspenfs.console.client import ControlResponse
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
 from aspenfs.limits import MIB
+from aspenfs.text import decode_text
 
 FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
 NUMBER: Final = click.IntRange(1, 2**32 - 1)
@@ -96,8 +97,6 @@ def with_text(what: str) -> Callable[[Callback], Callback]:
 
 
 def read_text(file: IO[bytes]) -> str:
-    from aspenfs.text import decode_text
-
     with failures():
         data = file.read(FILE_BYTES_MAX + 1)
     name = getattr(file, "name", "-")

@@ -39,10 +39,9 @@ from aspenfs.kv.types import (
     range_empty,
 )
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 
 RENAME_KEYS_MAX: Final = 58  # each takes up to two compares and two operations
-NOREPLACE: Final = 1
-EXCHANGE: Final = 2
 
 assert 2 * RENAME_KEYS_MAX + 12 <= TXN_OPS_MAX
 
@@ -64,7 +63,7 @@ class RenameSource(NamedTuple):
 async def rename(
     space: KeySpace, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
 ) -> None:
-    if flags not in (0, NOREPLACE, EXCHANGE):
+    if flags not in (0, RENAME_NOREPLACE, RENAME_EXCHANGE):
         raise errors.InvalidArgument(f"flags of rename: {flags}")
     retry = Retry()
     while retry.attempt():
@@ -86,12 +85,12 @@ async def _rename(
     if found is None:
         raise errors.NotFound(name)
     victim = resolve(space, new_parent, new_name)
-    if flags & NOREPLACE and victim is not None:
+    if flags & RENAME_NOREPLACE and victim is not None:
         raise errors.AlreadyExists(new_name)
     old, new = _path(space, parent, name, found), _path(space, new_parent, new_name, found)
     if old == new:
         return True
-    if flags & EXCHANGE:
+    if flags & RENAME_EXCHANGE:
         if victim is None:
             raise errors.NotFound(new_name)
         sources = [
@@ -110,7 +109,7 @@ async def _rename(
     if sum(len(source.items) for source in sources) > RENAME_KEYS_MAX:
         raise errors.CrossTree(f"more than {RENAME_KEYS_MAX} keys do not move at once")
     now = space.clock.time_ns()
-    replaced = None if flags & EXCHANGE else victim
+    replaced = None if flags & RENAME_EXCHANGE else victim
     change = together(
         change,
         TxnPart([], _moves(sources, replaced, now)),
@@ -245,7 +244,7 @@ def _parents(
     arriving = space.arriving(new_parent, now_ns)
     if parent is new_parent:
         return arriving
-    if flags & EXCHANGE:
+    if flags & RENAME_EXCHANGE:
         return together(arriving, space.arriving(parent, now_ns))
     old = source.old
     end = prefix_end(KEYS + old)[len(KEYS) :] if source.directory else old + b"\0"

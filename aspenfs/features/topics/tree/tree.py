@@ -23,13 +23,13 @@ from aspenfs.features.topics.tree.stream_file import TopicStreamFiles
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.permissions import in_group
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 
 LISTED_MESSAGES_MAX: Final = 1_000
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,17}")
 _RECEIVE: Final = re.compile(rb"receive(?:-(0|[1-9][0-9]?))?")  # with the seconds to wait
 _RECEIVE_S, _RECEIVE_S_MAX = 1, 60
-_RENAME_NOREPLACE: Final = 1
 
 
 class TopicsTree(Tree):
@@ -248,7 +248,7 @@ class TopicsTree(Tree):
         caller: Caller | None = None,
     ) -> None:
         source, target = self._tmp(parent), self._inodes.item(new_parent)
-        if flags & ~_RENAME_NOREPLACE:
+        if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("only a plain rename publishes")
         if target.kind is not TopicPathKind.NEW or caller is None:
             raise errors.NotPermitted("a file in tmp/ can only move to new/")

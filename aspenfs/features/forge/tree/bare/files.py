@@ -41,9 +41,9 @@ from aspenfs.features.forge.tree.nodes import (
     file_attr,
 )
 from aspenfs.vfs.bytes_file import BytesFile
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, OpenFile, SetAttr
 
-_RENAME_NOREPLACE: Final = 1
 _BY_GIT_ALONE: Final = "what is stored changes by git alone"
 
 
@@ -299,7 +299,7 @@ class BareDirectory(BareNode):
     ) -> None:
         if not isinstance(target, BareDirectory) or target.area is not self.area:
             raise errors.CrossTree("a rename cannot cross repositories")
-        if flags & ~_RENAME_NOREPLACE:
+        if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
         await GitWriteHandler(self.area, caller).rename(self.below + name, target.below + new_name)
 

@@ -18,11 +18,11 @@ from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft
 from aspenfs.features.forge.tree.nodes import ForgeNode
 from aspenfs.text import decode_text
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
 _TEMPORARY: Final = re.compile(rb"[.#].*|.*(~|\.bak|\.tmp(\.\w+)*|___jb_\w+)", re.DOTALL)
 _MKSTEMP: Final = os.O_RDWR | os.O_EXCL
-_RENAME_NOREPLACE: Final = 1
 
 
 class EditableDirectory(BrowseNode):
@@ -91,7 +91,7 @@ class EditableDirectory(BrowseNode):
     async def rename(
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
-        if flags & ~_RENAME_NOREPLACE:  # which the kernel has checked
+        if flags & ~RENAME_NOREPLACE:  # which the kernel has checked
             raise errors.InvalidArgument("flags of renameat2(2)")
         source, workspace = await self.find(name, caller), self.view.workspace
         is_temporary = _TEMPORARY.fullmatch(new_name)
