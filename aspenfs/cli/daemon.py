@@ -4,6 +4,11 @@ line.
 
 import sys
 
+from aspenfs.host import installation_guard
+
+if __name__ == "__main__":
+    installation_guard.pin()  # before the imports, during which an installer may be at work too
+
 from aspenfs.daemon.process import main
 
 if __name__ == "__main__":

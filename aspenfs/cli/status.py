@@ -29,7 +29,7 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.table import print_table
 from aspenfs.fuse import mounts
-from aspenfs.host import installed
+from aspenfs.host import installation_guard, installed
 from aspenfs.host.display import loss_text
 from aspenfs.host.paths import StateDirectory
 
@@ -189,8 +189,12 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     if daemon.get("figures", {}).get("secrets_resealing"):
         click.echo("  secrets: a pass seals the rows anew after a rotation; it needs one unsealed host")
     newest = installed.release()
+    running = daemon.get("installation")  # the releases without `aspen restart` do not report it
     if serving and newest and serving != newest:
-        click.echo(f"  release {newest} is installed: unmount and mount again to run it")
+        step = "unmount and mount again to run it" if running is None else "aspen restart runs it"
+        click.echo(f"  release {newest} is installed: {step}")
+    elif running and running != installation_guard.Installation().digest:
+        click.echo("  another build is installed than the daemon runs: aspen restart runs it")
     if upgrade := daemon.get("upgrade"):
         click.echo(
             f"  to upgrade: {', '.join(upgrade['members'])}; until then {'; '.join(upgrade['until_then'])}"

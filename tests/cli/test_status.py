@@ -20,6 +20,7 @@ from aspenfs.cluster.state import quarantine
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host import identity, installed
+from aspenfs.host.installation_guard import Installation
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import Record
@@ -152,6 +153,12 @@ def test_a_daemon_of_another_release_than_the_installed_one_is_named(
         output = status(directory, code=HEALTHY).output
     assert output.splitlines()[-1].split() == ["db1", "voter", "here", "0", "0.2.0", "192.0.2.1:7420"]
     assert "release 0.2.0\n  release 0.3.0 is installed: unmount and mount again to run it\n" in output
+
+
+def test_a_daemon_of_another_build_than_the_installed_one_is_named(directory: Path) -> None:
+    for digest, is_named in ((Installation().digest, False), ("another", True)):
+        with Daemon(directory / "ctl.sock", lambda digest=digest: {"installation": digest}):
+            assert ("aspen restart runs it" in status(directory, code=HEALTHY).output) is is_named
 
 
 def test_what_the_daemon_complains_about_is_told_with_the_next_step(directory: Path) -> None:

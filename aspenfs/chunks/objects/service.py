@@ -1,6 +1,7 @@
 """The daemon's interface to chunks in object stores.
 
-Until the cluster has an object store it runs no task, observes no row, and imports none of the other parts.
+Until the cluster has an object store it runs no task and observes no row. The tier is imported at the start
+all the same: it starts while a change is applied, where the refusal of a late import would stop the node.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,6 +17,8 @@ from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import rows
+from aspenfs.chunks.objects.catalog import InThread, ObjectCatalog
+from aspenfs.chunks.objects.tier import BucketTier
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.host.periodic import repeat
 from aspenfs.kv.keys import pack_u64
@@ -25,9 +28,7 @@ from aspenfs.seams import Clock, Entropy, PeerRequests
 from aspenfs.vfs.tree import Usage
 
 if TYPE_CHECKING:
-    from aspenfs.chunks.objects.catalog import InThread
     from aspenfs.chunks.objects.check import Report
-    from aspenfs.chunks.objects.tier import BucketTier
 
 ESSENTIAL: Final = (rows.KEYSPACE, CHUNK_PREFIX)  # written on a full disk too: uploads are what frees it
 FREE_BYTES: Final = 1 << 50  # for df: an object store reports no capacity
@@ -66,7 +67,7 @@ class ObjectService:
         leads: Callable[[], bool],
         sync: Callable[[], Awaitable[None]],
         disk_size: Callable[[], tuple[int, int]],
-        in_thread: "InThread" = trio.to_thread.run_sync,
+        in_thread: InThread = trio.to_thread.run_sync,
     ) -> None:
         """`is_in_use` returns whether a write on this node still needs a chunk. `sync` makes the chunk store
         durable.
@@ -99,10 +100,7 @@ class ObjectService:
             finally:
                 self._buckets.changed.remove(follow_settings)
 
-    def _start(self, nursery: trio.Nursery) -> "BucketTier":
-        from aspenfs.chunks.objects.catalog import ObjectCatalog
-        from aspenfs.chunks.objects.tier import BucketTier
-
+    def _start(self, nursery: trio.Nursery) -> BucketTier:
         replicator = self._replicator
         catalog = ObjectCatalog(self._store, self._buckets, self._entropy, self._in_thread)
         tier = BucketTier(

@@ -21,6 +21,7 @@ from aspenfs.daemon.status.metrics import Metrics, for_prometheus, with_types
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
+from aspenfs.host import installation_guard
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # node ids, which are not metrics
@@ -84,6 +85,7 @@ class NodeStatus:
             "name": name,
             "cluster_id": figures["cluster_id"],
             "pid": os.getpid(),
+            "installation": installation.digest if (installation := installation_guard.pinned()) else "",
             "mountpoint": options.mountpoint,
             "subtree": options.subtree,
             "wsync": not options.nowsync,

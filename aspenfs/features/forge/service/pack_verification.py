@@ -23,6 +23,7 @@ from aspenfs.features.forge.core.objects.pack_format import TYPES, GitObject, Pa
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.rows import OBJECT_BYTES
 from aspenfs.features.forge.service.git_process import run_with_rlimits
+from aspenfs.host import installation_guard
 from aspenfs.limits import GIB
 
 INFLATED_BYTES_MAX: Final = 2 * GIB  # of all entries of any pack, and
@@ -35,7 +36,6 @@ _OVER_LIMIT: Final = re.compile(r"attempting to allocate (\d+) over limit")
 _INDEX_PACK: Final = (
     "git", "-c", f"core.bigFileThreshold={sys.maxsize}", "-c", "pack.writeReverseIndex=false", "index-pack"
 )  # fmt: skip
-_READER: Final = (sys.executable, "-m", "aspenfs.features.forge.service.pack_reader")
 
 
 class DescriptorSource(ByteSource, Protocol):
@@ -82,7 +82,7 @@ async def index_pack(pack: DescriptorSource, directory: Path) -> bytes:
         try:
             await _run([*_INDEX_PACK, "-o", str(target), path_of(pack)], pack, directory)
         except FileNotFoundError:
-            await _run([*_READER, "index", path_of(pack), str(target)], pack, directory)
+            await _run([*_reader(), "index", path_of(pack), str(target)], pack, directory)
         index = await trio.Path(target).read_bytes()
     allowed = INFLATED_BYTES_MAX + INFLATION_MAX * pack.size
     if pack.size * _ZLIB_INFLATION_MAX > allowed:
@@ -93,13 +93,18 @@ async def index_pack(pack: DescriptorSource, directory: Path) -> bytes:
     return index
 
 
+def _reader() -> list[str]:
+    installation_guard.check()
+    return [sys.executable, "-m", "aspenfs.features.forge.service.pack_reader"]
+
+
 async def links_of_pack(pack: DescriptorSource, directory: Path) -> Collection[bytes]:
     """Returns the ids outside a verified pack that its objects refer to."""
     objects = _unpack_small(pack)
     if objects is not None:
         return await trio.to_thread.run_sync(links_out_of, [one.found for one in objects])
     with _target(directory) as target:
-        await _run([*_READER, "links", path_of(pack), str(target)], pack, directory)
+        await _run([*_reader(), "links", path_of(pack), str(target)], pack, directory)
         names = await trio.Path(target).read_bytes()
     return [names[at : at + OBJECT_BYTES] for at in range(0, len(names), OBJECT_BYTES)]
 

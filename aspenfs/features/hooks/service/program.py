@@ -17,7 +17,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, supervisor
-from aspenfs.host import descendants
+from aspenfs.host import descendants, installation_guard
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _READ_PAUSE_S: Final = 0.002  # a program that floods its output must not occupy the loop
@@ -51,6 +51,7 @@ async def run(
     """Runs the command for one delivery, under a supervisor process. When cancelled, it ends the program
     first.
     """
+    installation_guard.check()
     user = account.entry
     environment = {
         "PATH": PATH,

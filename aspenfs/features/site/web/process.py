@@ -10,11 +10,12 @@ import sys
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import jinja2
 
 from aspenfs.features.site.web.markup import CpuBudget
+from aspenfs.host import installation_guard
 from aspenfs.limits import MIB
 
 IDLE_S: Final = 600  # then the host gets its memory back
@@ -24,9 +25,15 @@ _TOO_LARGE: Final = b"<!doctype html><p>This page is too large to show. Read it 
 _HEAD: Final = struct.Struct(">?I")
 
 
+class _TemplateLoader(jinja2.PackageLoader):
+    def get_source(self, environment: jinja2.Environment, template: str) -> Any:
+        installation_guard.check()
+        return super().get_source(environment, template)
+
+
 def environment(packages: Sequence[str]) -> jinja2.Environment:
     made = jinja2.Environment(
-        loader=jinja2.ChoiceLoader([jinja2.PackageLoader(package) for package in packages]),
+        loader=jinja2.ChoiceLoader([_TemplateLoader(package) for package in packages]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         auto_reload=False,
@@ -39,6 +46,7 @@ def environment(packages: Sequence[str]) -> jinja2.Environment:
 
 
 def main() -> None:
+    installation_guard.pin()  # lexers and templates are loaded on first use
     os.nice(5)
     with suppress(ValueError):  # the limit is lower already
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))

@@ -15,6 +15,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.host import installation_guard
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +50,7 @@ class RendererPool:
         raise errors.Overloaded("this host is too busy to render the page: try again, or use another host")
 
     async def _start(self) -> trio.Process:
+        installation_guard.check()
         process = await trio.lowlevel.open_process(
             self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd="/", start_new_session=True
         )

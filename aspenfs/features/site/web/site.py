@@ -22,6 +22,7 @@ from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page, read_fields, redirect, status_of
+from aspenfs.host import installation_guard
 from aspenfs.limits import KIB
 from aspenfs.web.json_body import BodyReader
 
@@ -67,6 +68,7 @@ class Site:
         self._sessions = SessionCookies(secrets.seal, secrets.clock, secrets.entropy)
         self._bodies = BodyReader()
         self._arrange([SiteSection("cluster", "Cluster", _PACKAGE, self._cluster)])
+        installation_guard.check()
         self._static = {name: files(_PACKAGE).joinpath("static", name).read_bytes() for name in _STATIC}
         self._edition = hashlib.sha256(b"".join(self._static.values())).hexdigest()[:12]
 

@@ -14,6 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.control.protocol import decode_error
 from aspenfs.features.secrets.service.keyholder import frames
+from aspenfs.host import installation_guard
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +45,7 @@ class KeyProcess:
                 raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
 
     async def _start(self) -> None:
+        installation_guard.check()
         ours, theirs = socket.socketpair()
         with theirs:
             self._process = subprocess.Popen(  # noqa: ASYNC220 – fork and exec of a few milliseconds
