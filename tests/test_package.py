@@ -1,5 +1,10 @@
-"""The wheel: all that a host needs is in it, without a checkout."""
+"""The wheel has all that a host needs, and the Debian package's versions are ordered.
 
+`tools/stress package` builds and installs the Debian package.
+"""
+
+import itertools
+import os
 import shutil
 import subprocess
 import sys
@@ -32,3 +37,30 @@ def test_installed_from_a_wheel_everything_can_be_put_in_place(tmp_path: Path) -
     assert done.returncode == 0, done.stderr
     for path in (*LINKS, *(copy.path for copy in copies())):
         assert (root / path).is_symlink() or (root / path).exists()
+
+
+def test_dpkg_orders_the_versions_of_releases_commits_and_revisions(tmp_path: Path) -> None:
+    (tmp_path / "tools").mkdir()
+    for name in ("tools/package", "tools/lib.sh"):
+        shutil.copy(ROOT / name, tmp_path / name)
+
+    def version(release: str, *options: str, day: int = 0, then: str = "true") -> str:
+        (tmp_path / "pyproject.toml").write_text(f'version = "{release}"\n')
+        commit = "git init -q && git -c user.name=a -c user.email=a@b commit -q --allow-empty -m one"
+        script = f'{commit if day else "true"} && {then} && tools/package --print-version "$@"'
+        environment = {"PATH": os.environ["PATH"], "GIT_COMMITTER_DATE": f"2026-01-{day:02}T00:00:00Z"}
+        command = ["sh", "-c", script, "sh", *options]
+        return subprocess.check_output(command, cwd=tmp_path, env=environment, text=True).strip()
+
+    versions = [
+        version("0.2.0"),
+        version("0.3.0.dev0", day=9),
+        version("0.3.0.dev0", "--revision", "2"),
+        version("0.3.0.dev0", day=10),
+        version("0.3.0a1", day=11),
+        version("0.3.0", day=12, then="git tag v0.3.0"),
+        version("0.3.0", day=13),
+    ]
+    assert versions[-2] == "0.3.0-1"
+    for older, newer in itertools.pairwise(versions):
+        subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True)

@@ -79,7 +79,7 @@ Try:
   aspen kv --help
 
 \b
-For mount -t aspen, /etc/fstab, man mount.aspen, and shell completion, also of keys:
+Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and completion:
   aspen install-system
 
 {EXIT_CODES_HELP}"""

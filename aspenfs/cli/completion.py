@@ -6,7 +6,7 @@ from click.shell_completion import get_completion_class
 
 @click.command(
     epilog="""\b
-`aspen install-system` installs all three. By hand:
+The Debian package and `aspen install-system` install all three. By hand:
   bash   aspen completion bash > /etc/bash_completion.d/aspen
   zsh    aspen completion zsh > "${fpath[1]}/_aspen"
   fish   aspen completion fish > ~/.config/fish/completions/aspen.fish

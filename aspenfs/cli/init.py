@@ -31,7 +31,8 @@ Then, for each further host:
   aspen ticket create          here: it prints the line to run there
 
 \b
-For the next boot it prints a line for /etc/fstab, which needs `aspen install-system`; mount.aspen(8)
+For the next boot it prints a line for /etc/fstab, which needs the Debian package or
+`aspen install-system`; mount.aspen(8)
 describes the unit for systemd, and the options that the node remembers.
 With --json: {{"cluster", "cluster_id", "node", "name", "mountpoint", "state_directory", "listen",
 "advertise"}}.

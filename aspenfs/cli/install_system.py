@@ -1,8 +1,9 @@
-"""`aspen install-system`: installs the mount helpers, systemd unit, manual page and shell completion.
+"""`aspen install-system`: installs the mount helpers, systemd unit, manual pages and shell completion.
 
 Programs are symlinks into this installation, so that upgrades apply to them. Everything else is copied,
 because links to units and pages would break while the installation's disk is not mounted yet. Each copy ends
 in a comment with the checksum of its content, which identifies it as ours and unmodified without a manifest.
+The Debian package holds the same links and files, in Debian's places (`tools/debian/stage.py`).
 """
 
 import hashlib
@@ -16,6 +17,7 @@ import click
 
 import aspenfs
 from aspenfs.cli.completion import completion_script
+from aspenfs.cli.manual_page import manual_page
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
 from aspenfs.host import installed
 
@@ -35,7 +37,24 @@ LINKS: Final = {
 
 UNIT: Final = "usr/local/lib/systemd/system/aspenfs@.service"
 GENERATOR: Final = "usr/local/lib/systemd/system-generators/aspenfs-generator"
+ALERTS: Final = "usr/local/share/aspenfs/alerts.yml"
+PACKAGED: Final = "usr/lib/aspenfs/packaged"  # exists while the Debian package is installed
 CONFIGURATION: Final = "etc/aspenfs"  # for hooks.toml, and INSTANCE.conf of the unit
+
+
+_DEBIAN_PLACES: Final = {
+    "usr/local/lib/systemd/": "lib/systemd/",
+    "usr/local/share/zsh/site-functions/": "usr/share/zsh/vendor-completions/",
+    "usr/local/": "usr/",
+}
+
+
+def debian_path(path: str) -> str:
+    """Returns where the Debian package has the link or file that this command puts at `path`."""
+    for local, debian in _DEBIAN_PLACES.items():
+        if path.startswith(local):
+            return debian + path.removeprefix(local)
+    return path
 
 
 class InstalledFile(NamedTuple):
@@ -51,9 +70,10 @@ def copies() -> list[InstalledFile]:
     share = "usr/local/share"
     return [
         InstalledFile(f"{share}/man/man8/mount.aspen.8", page, '.\\"'),
+        InstalledFile(f"{share}/man/man1/aspen.1", manual_page(), '.\\"'),
         InstalledFile(UNIT, unit),
         InstalledFile(GENERATOR, generator, mode=0o755),
-        InstalledFile(f"{share}/aspenfs/alerts.yml", alerts),
+        InstalledFile(ALERTS, alerts),
         InstalledFile(f"{share}/bash-completion/completions/aspen", completion_script("bash")),
         InstalledFile(f"{share}/zsh/site-functions/_aspen", completion_script("zsh")),
         InstalledFile(f"{share}/fish/vendor_completions.d/aspen.fish", completion_script("fish")),
@@ -65,15 +85,18 @@ def copies() -> list[InstalledFile]:
     epilog=f"""\b
 Examples:
   aspen install-system                     then mount -t aspen and /etc/fstab work
-  aspen install-system --remove            before the package is uninstalled
+  aspen install-system --remove            before pip uninstalls aspenfs
   aspen install-system --root ./image      for an image or a package of a distribution
 
 \b
 It makes these links and files, and changes none that are not its own, or were edited:
 {"".join(f"  /{path}{chr(10)}" for path in LINKS)}\
   /{CONFIGURATION}, an empty directory
-  and in /usr/local: the manual page mount.aspen(8), the unit aspenfs@.service with its generator,
-  alert rules for Prometheus, and completion for bash, zsh, fish
+  and in /usr/local: the manual pages aspen(1) and mount.aspen(8), the unit aspenfs@.service with
+  its generator, alert rules for Prometheus, and completion for bash, zsh, fish
+
+The Debian package brings all this itself. Where it is installed, this command only removes what an
+earlier run has left in /usr/local, which would hide the package's files.
 
 {EXIT_CODES_HELP}
 Here 1 also means: a file that is not its own stands in the way.
@@ -92,7 +115,11 @@ def install_system(remove: bool, root: Path) -> None:
     """Put mount helper, manual page, systemd unit and shell completion in place. For root."""
     with failures():
         try:
-            if remove:
+            if (root / PACKAGED).exists():
+                _defer_to_package(root, remove=remove)
+            elif installed.is_package():
+                raise Failure(f"the Debian package is not installed in {root}", advice="install it there")
+            elif remove:
                 _remove(root)
             else:
                 _install(root)
@@ -101,6 +128,47 @@ def install_system(remove: bool, root: Path) -> None:
                 f"only root may change {Path(error.filename2 or error.filename).parent}",
                 advice=f"sudo {installed.program('aspen')} install-system{' --remove' if remove else ''}",
             ) from None
+
+
+def _defer_to_package(root: Path, *, remove: bool) -> None:
+    """Leaves the package's links and files to dpkg, and fails if the request was to change them."""
+    if remove == installed.is_package():
+        raise Failure(
+            "the Debian package aspenfs provides the mount helper, manual pages, unit and completion: "
+            "nothing was changed",
+            advice="apt remove aspenfs" + ("" if remove else ", and run this again"),
+        )
+    remove_local_files(root)
+    click.echo("the Debian package aspenfs provides all that this command would install")
+
+
+def remove_local_files(root: Path) -> None:
+    """Removes what any installation has put into /usr/local, where it hides the Debian package's files.
+
+    Edited and foreign files stay, and are named. Enabled instances of the unit stay enabled.
+    """
+    own = {place: _is_our_program(root / place) for place in LINKS if place != debian_path(place)}
+    own |= {
+        copy.path: _is_our_copy(root / copy.path, copy)
+        for copy in copies()
+        if os.path.lexists(root / copy.path)
+    }
+    for place, is_own in own.items():
+        path, packaged = root / place, f"/{debian_path(place)}"
+        if not os.path.lexists(path):
+            continue
+        if place == ALERTS:  # Prometheus would silently lose its rules
+            click.echo(f"left {path}: Prometheus may read it; the package's rules are in {packaged}")
+        elif is_own:
+            _unlink(path)
+        else:
+            click.echo(f"left {path}, which hides {packaged}: it was edited, or is not of aspenfs")
+    if not os.path.lexists(root / UNIT):
+        for link in list(root.glob("etc/systemd/system/*/aspenfs@*.service")):
+            if link.is_symlink() and link.readlink() == Path("/", UNIT):
+                fresh = _temporary_path(link)
+                fresh.symlink_to(Path("/", debian_path(UNIT)))
+                fresh.replace(link)
 
 
 def _install(root: Path) -> None:

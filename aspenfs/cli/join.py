@@ -50,7 +50,8 @@ Examples:
 
 \b
 It begins as a learner, fetches the state, and becomes a voter by itself when it has caught up; the command
-returns then. For the next boot it prints a line for /etc/fstab, which needs `aspen install-system`;
+returns then. For the next boot it prints a line for /etc/fstab, which needs the Debian package or
+`aspen install-system`;
 mount.aspen(8) describes the unit for systemd, and the options that the node remembers.
 With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory", "listen", "advertise"}}.
 

@@ -107,7 +107,8 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser = _ArgumentParser(
         prog="mount.aspen",
         description="Mounts an aspenfs cluster, as one of its members, and returns when the mount answers.",
-        epilog="The options, and lines for fstab(5): man mount.aspen (from `aspen install-system`). "
+        epilog="The options, and lines for fstab(5): man mount.aspen "
+        "(from the Debian package or `aspen install-system`). "
         "Undone by: umount DIR.",
     )
     parser.add_argument(

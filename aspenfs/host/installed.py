@@ -7,6 +7,14 @@ import os
 import sys
 from functools import cache
 from pathlib import Path
+from typing import Final
+
+PACKAGE_BUILDS: Final = "/usr/lib/aspenfs/builds/"  # has a directory for each build of the Debian package
+
+
+def is_package() -> bool:
+    """Returns whether this process runs from the Debian package."""
+    return sys.prefix.startswith(PACKAGE_BUILDS)
 
 
 @cache
@@ -22,6 +30,8 @@ def release() -> str:
 
 def program(name: str) -> Path:
     """Returns the path of one of this installation's programs, such as `aspen` or `mount.aspen`."""
+    if is_package():  # the path of a build would not outlast the next upgrade
+        return Path("/sbin" if name == "mount.aspen" else "/usr/bin", name)
     from importlib import metadata
 
     try:

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from aspenfs.cli import install_system
 from aspenfs.cli.aspen import aspen
-from aspenfs.cli.install_system import LINKS, UNIT, copies
+from aspenfs.cli.install_system import ALERTS, LINKS, PACKAGED, UNIT, copies
 from aspenfs.host import installed
 
 PAGE = "usr/local/share/man/man8/mount.aspen.8"
@@ -70,13 +70,13 @@ def test_files_of_an_earlier_release_are_renewed(tmp_path: Path, monkeypatch: py
     page.parent.mkdir(parents=True)
     page.symlink_to("/gone/docs/man/mount.aspen.8")
     newer = copies()
-    older = [copy._replace(text=f"{copy.text}older\n") for copy in newer]
+    older = [copy._replace(text=f"{copy.text}older edition\n") for copy in newer]
     monkeypatch.setattr("aspenfs.cli.install_system.copies", lambda: older)
     assert "was of another installation: /gone/.venv/bin/mount.aspen" in install(tmp_path).output
-    assert "older" in page.read_text()
+    assert "older edition" in page.read_text()
     monkeypatch.setattr("aspenfs.cli.install_system.copies", lambda: newer)
     install(tmp_path)
-    assert not any("older" in text for text in files(tmp_path).values())
+    assert not any("older edition" in text for text in files(tmp_path).values())
 
 
 def test_another_installation_keeps_what_it_has_made(tmp_path: Path) -> None:
@@ -125,3 +125,29 @@ def test_only_a_new_unit_of_the_running_system_needs_a_reload(
     monkeypatch.setattr(install_system, "UNIT", str(system / UNIT))
     assert "daemon-reload" in install(system).output
     assert "daemon-reload" not in install(system).output
+
+
+def test_the_manual_page_has_every_level_of_commands_with_their_options(tmp_path: Path) -> None:
+    install(tmp_path)
+    page = (tmp_path / "usr/local/share/man/man1/aspen.1").read_text()
+    assert r"\-\-follow" in page.partition(".SS aspen audit tail\n")[2].partition(".SS")[0]
+    assert page.isascii()
+    assert "\b" not in page
+
+
+def test_the_package_takes_over_from_an_earlier_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install(tmp_path)
+    (tmp_path / PAGE).write_text("edited")
+    enabled = tmp_path / "etc/systemd/system/multi-user.target.wants/aspenfs@mnt.service"
+    enabled.parent.mkdir(parents=True)
+    enabled.symlink_to(f"/{UNIT}")
+    (tmp_path / PACKAGED).mkdir(parents=True)
+    before = files(tmp_path)
+    assert "apt remove aspenfs" in install(tmp_path, code=1).stderr
+    monkeypatch.setattr(installed, "is_package", lambda: True)
+    assert "apt remove aspenfs" in install(tmp_path, "--remove", code=1).stderr
+    assert files(tmp_path) == before
+    assert "hides /usr/share/man/man8/mount.aspen.8" in install(tmp_path).stdout
+    assert {path for path in files(tmp_path) if path.startswith("usr/local")} == {PAGE, ALERTS}
+    assert (tmp_path / "sbin/mount.aspen").is_symlink()
+    assert enabled.readlink() == Path("/lib/systemd/system/aspenfs@.service")

@@ -43,7 +43,7 @@ enter "$@"
 """
 
 
-def build_root(path: Path, mirror: str) -> None:
+def build_root(path: Path, mirror: str, packages: str = PACKAGES) -> None:
     """Of this machine's release of Debian, so that its Python environment works there."""
     if not path.exists():
         print(f"making {path} with debootstrap; later runs use it again", flush=True)
@@ -51,7 +51,7 @@ def build_root(path: Path, mirror: str) -> None:
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(parents=True)
         suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-        command = ["debootstrap", "--variant=minbase", f"--include={PACKAGES}", suite, str(draft), mirror]
+        command = ["debootstrap", "--variant=minbase", f"--include={packages}", suite, str(draft), mirror]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         shutil.rmtree(draft / "var/cache/apt/archives")
         draft.rename(path)
