@@ -2,7 +2,8 @@
 
 A run is a module of tests/bench/ or tests/stress/ with `add_arguments(parser)` and `run(arguments)`, which
 may return an exit code. Its docstring is its help. `QUICK`, if it has one, holds the options of its smallest
-size. This module imports only the standard library, because it starts under the system's Python.
+size. If it sets `PASSES_ON`, the words that its parser does not know are in `arguments.rest`. This module
+imports only the standard library, because it starts under the system's Python.
 """
 
 import argparse
@@ -72,7 +73,11 @@ def main(tool: str, description: str) -> int:
         print(f"tools/{tool}: unknown name {name}; choose one of {', '.join(known)}", file=sys.stderr)
         return 2
     module, parser = load(tool, name)
-    arguments = parser.parse_args(words)
+    if hasattr(module, "PASSES_ON"):
+        arguments, rest = parser.parse_known_args(words)
+        arguments.rest = rest
+    else:
+        arguments = parser.parse_args(words)
     if arguments.quick:
         arguments = parser.parse_args([*module.QUICK.split(), *words])
     if arguments.scratch:
