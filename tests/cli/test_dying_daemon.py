@@ -13,6 +13,7 @@ from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory
 from tests.fuse.toydaemon import ToyDaemon
+from tests.mount.mounting import sleeps_in
 
 pytestmark = pytest.mark.mount
 SECONDS = 30.0
@@ -69,8 +70,7 @@ def test_daemon_without_its_main_thread_loses_its_connection(tmp_path: Path) -> 
 
 def waits_for_a_directory(pid: int) -> bool:
     """Whether a thread of the process does, in the kernel, to tell of a name."""
-    threads = Path(f"/proc/{pid}/task").iterdir()
-    return any((thread / "wchan").read_text() == "fuse_reverse_inval_entry" for thread in threads)
+    return sleeps_in(pid, "fuse_reverse_inval_entry")
 
 
 def test_mount_of_a_daemon_that_lives_or_has_ended_is_left_alone(tmp_path: Path) -> None:

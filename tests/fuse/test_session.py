@@ -16,6 +16,7 @@ import trio
 
 from aspenfs.fuse import mounts, session
 from tests.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
+from tests.mount.mounting import sleeps_in
 
 pytestmark = pytest.mark.mount
 
@@ -31,20 +32,13 @@ def test_sigterm_ends_a_daemon_whose_thread_waits_for_a_directory_that_its_clien
     tmp_path: Path,
 ) -> None:
     with ToyDaemon(tmp_path / "mount", "--timeout", "60", "--session") as toy:
-        threads = Path(f"/proc/{toy.process.pid}/task")
-
-        def waits_in_the_kernel() -> bool:
-            return any(
-                (thread / "wchan").read_text() == "fuse_reverse_inval_entry" for thread in threads.iterdir()
-            )
-
         toy.ask("grow known 1")
         toy.run_in_mount("os.stat(m + '/known')")
         # mkdir holds the directory while it asks for the name, which this daemon never answers.
         with toy.client("os.mkdir(m + '/hold')") as client:
             wait_until(lambda: toy.ask("cpu")["held"] == 1)
             toy.ask("entry known")
-            wait_until(waits_in_the_kernel)
+            wait_until(lambda: sleeps_in(toy.process.pid, "fuse_reverse_inval_entry"))
             toy.send_signal(signal.SIGTERM)
             assert toy.ends() == 0
             assert client.wait(DEADLINE_S)

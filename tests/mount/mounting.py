@@ -23,6 +23,8 @@ from tests.mount.forking import forked
 DYING_S = 5.0  # for a killed daemon to end by itself
 ROOT = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent
+# `tools/stress kernel`. There /proc/PID has no `syscall`, and its `wchan` names arbitrary functions.
+IS_UML = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
 
 
 class Mount:
@@ -194,6 +196,15 @@ def thread_states(pid: int) -> set[str]:
             with suppress(FileNotFoundError, ProcessLookupError):
                 states.add(Path(f"/proc/{pid}/task/{thread}/stat").read_text().rsplit(")", 1)[1].split()[0])
     return states
+
+
+def sleeps_in(pid: int, function: str) -> bool:
+    """Whether one of its threads sleeps in this function of the kernel."""
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if function in (thread / ("stack" if IS_UML else "wchan")).read_text():
+                return True
+    return False
 
 
 def wait_for(condition: Callable[[], bool], seconds: float) -> bool:

@@ -6,6 +6,7 @@ import os
 import pickle
 import signal
 import struct
+import time
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -19,6 +20,7 @@ AT_FDCWD: Final = -100
 UTIME_NOW: Final = (1 << 30) - 1
 UTIME_OMIT: Final = (1 << 30) - 2
 NOREPLACE, EXCHANGE, WHITEOUT = 1, 2, 4
+COARSE_CLOCK: Final = 5  # CLOCK_REALTIME_COARSE of linux/time.h
 USER, OTHER = 4321, 4322  # nobody that the machine knows
 _NAMES: Final = {**errno.errorcode, errno.EOPNOTSUPP: "EOPNOTSUPP", errno.EAGAIN: "EAGAIN"}
 
@@ -195,6 +197,13 @@ def touch(path: Name, data: bytes = b"", mode: int = 0o644) -> Name:
     finally:
         os.close(descriptor)
     return path
+
+
+def tick() -> None:
+    """Waits until the clock of file times has moved. Before Linux 6.13 it does so only every 1 to 10 ms."""
+    start = time.time_ns()
+    while time.clock_gettime_ns(COARSE_CLOCK) <= start:
+        pass
 
 
 def mode_of(path: Name) -> int:

@@ -13,6 +13,7 @@ from tests.mount.copying import copy_file_range
 from tests.mount.mounting import wait_for
 from tests.mount.places import Place
 from tests.mount.posix.calls import (
+    COARSE_CLOCK,
     OTHER,
     USER,
     UTIME_NOW,
@@ -21,12 +22,12 @@ from tests.mount.posix.calls import (
     error,
     mode_of,
     renameat2,
+    tick,
     touch,
     utimensat,
 )
 
 SUID, SGID, STICKY = 0o4000, 0o2000, 0o1000
-COARSE_CLOCK = 5  # CLOCK_REALTIME_COARSE of linux/time.h
 
 
 def owned(path: Path, uid: int, gid: int, mode: int, data: bytes = b"data") -> Path:
@@ -233,10 +234,7 @@ class Times:
 
     def moved_by(self, operation: Callable[[], object]) -> str:
         before = os.lstat(self.path)
-        # The clock behind the times of files ticks every 1-10 ms: wait for it to move.
-        start = time.clock_gettime_ns(COARSE_CLOCK)
-        while time.clock_gettime_ns(COARSE_CLOCK) == start:
-            pass
+        tick()
         operation()
         after = os.lstat(self.path)
         moved = ""

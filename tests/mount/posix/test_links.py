@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.mount.mounting import Mount
 from tests.mount.places import Place
-from tests.mount.posix.calls import OTHER, USER, as_user, error, mode_of, touch
+from tests.mount.posix.calls import OTHER, USER, as_user, error, mode_of, tick, touch
 
 # --- unlink ---
 
@@ -102,6 +102,7 @@ def test_an_unlinked_file_can_be_reached_through_proc(here: Path) -> None:
 def test_two_names_of_one_file(here: Path) -> None:
     touch(here / "a", b"data", 0o640)
     before = os.stat(here / "a")
+    tick()
     os.link(here / "a", here / "b")
     a, b = os.stat(here / "a"), os.stat(here / "b")
     assert a.st_ino == b.st_ino
@@ -112,6 +113,7 @@ def test_two_names_of_one_file(here: Path) -> None:
     assert (here / "a").read_bytes() == b"through b"
     os.chmod(here / "a", 0o600)
     assert mode_of(here / "b") == 0o600
+    tick()
     os.unlink(here / "a")
     after = os.stat(here / "b")
     assert (after.st_nlink, after.st_ino) == (1, a.st_ino)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.mount.mounting import wait_for
+from tests.mount.mounting import IS_UML, sleeps_in, wait_for
 from tests.mount.posix.calls import error, in_child, touch
 
 F_OFD_SETLK = 37
@@ -104,6 +104,8 @@ def another(work: Callable[[], object]) -> Iterator[int]:
 
 def waits(pid: int) -> bool:
     """Whether a process sleeps in a system call that takes a lock."""
+    if IS_UML:
+        return sleeps_in(pid, "sys_flock") or sleeps_in(pid, "sys_fcntl")
     try:
         number = Path(f"/proc/{pid}/syscall").read_text().split()[0]
     except OSError:

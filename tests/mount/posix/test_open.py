@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.posix.calls import OTHER, USER, as_user, error, in_child, mode_of, touch
+from tests.mount.posix.calls import OTHER, USER, as_user, error, in_child, mode_of, tick, touch
 
 
 def opened(path: Path | str | bytes, flags: int, mode: int = 0o666) -> str:
@@ -95,6 +95,7 @@ def test_opening_what_exists_leaves_its_mode(here: Path) -> None:
 def test_o_trunc(here: Path) -> None:
     touch(here / "file", b"data" * 10_000)
     before = os.stat(here / "file")
+    tick()
     descriptor = os.open(here / "file", os.O_WRONLY | os.O_TRUNC)
     assert os.fstat(descriptor).st_size == 0
     os.close(descriptor)

@@ -25,6 +25,7 @@ from tests.mount.posix.calls import (
     fallocate,
     mode_of,
     name_file,
+    tick,
     touch,
 )
 
@@ -62,6 +63,7 @@ def test_fallocate_moves_mtime_and_ctime(here: Path, mode: int) -> None:
     touch(here / "file", DATA)
     os.utime(here / "file", ns=(10**18, 10**18))
     before = os.stat(here / "file")
+    tick()
     with opened(here / "file") as file:
         fallocate(file, mode, 0, 8192)
         after = os.fstat(file)
