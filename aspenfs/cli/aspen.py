@@ -37,6 +37,11 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "leader": ("aspenfs.cli.leader", "leader", "Who leads: transfer."),
     "member": ("aspenfs.cli.member", "member", "Who belongs to it: list, promote, demote, remove."),
     "recover": ("aspenfs.cli.recover", "recover", "Go on without a majority, as a new cluster."),
+    "restart": (
+        "aspenfs.cli.restart",
+        "restart",
+        "Replace the daemon, while programs go on using the mount.",
+    ),
     "restore": ("aspenfs.cli.restore", "restore", "Make a new cluster of a backup."),
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a loss of power."),
     "status": ("aspenfs.cli.status", "status", "Is it healthy, and if not, what to do."),

@@ -9,6 +9,7 @@ mount.aspen(8).
 import argparse
 import enum
 import errno
+import json
 import os
 import shutil
 import socket
@@ -23,7 +24,9 @@ from typing import NoReturn
 
 from aspenfs import errors
 from aspenfs.cli import remount, umount
+from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.daemon import last_mount, logs, readiness
+from aspenfs.daemon.keeper_messages import PLAN_VARIABLE, Plan
 from aspenfs.daemon.mount_options import (
     MountOptions,
     parse_mount,
@@ -83,7 +86,7 @@ class _ArgumentParser(argparse.ArgumentParser):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs `mount.aspen` and returns its exit code. With -f it executes the daemon instead of returning."""
+    """Runs `mount.aspen` and returns its exit code. With -f it executes the keeper instead of returning."""
     if arguments is None and os.path.basename(sys.argv[0]) == umount.NAME:
         return umount.main(sys.argv[1:])
     unit = None
@@ -127,6 +130,9 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         "-f", "--foreground", action="store_true", help="stay in the foreground, with the log on stderr"
     )
     parser.add_argument("--unit", help="with -f: the unit of systemd that runs this; mistakes exit with 78")
+    parser.add_argument(
+        "--restart", action="store_true", help="replace the daemon of this mount by one with these options"
+    )
     parser.add_argument("-s", dest="sloppy", action="store_true", help="pass over unknown options")
     parser.add_argument(
         "-n", dest="no_mtab", action="store_true", help="ignored: there is no /etc/mtab to write"
@@ -150,8 +156,15 @@ def _mount(arguments: argparse.Namespace) -> int:
                 remount.remount(os.path.abspath(arguments.mountpoint), arguments.options)
             return ExitCode.OK
         options = _options(arguments, foreground=arguments.foreground and not fake)
+        if arguments.restart:
+            _restart(KeptMount.require(StateDirectory(Path(options.state_dir))), options)
+            return ExitCode.OK
+        if not (fake or options.foreground) and _rejoin(options):
+            return ExitCode.OK
     except errors.InvalidArgument as error:
         raise Refused(ExitCode.USAGE, str(error)) from None
+    except errors.AspenError as error:
+        raise Refused(ExitCode.MOUNT_FAILED, str(error)) from None
     options = _check_places(options)
     directory = _prepare_state(options)
     _check_fuse()
@@ -164,11 +177,40 @@ def _mount(arguments: argparse.Namespace) -> int:
     if options.foreground:
         if options.unit is not None:
             _wait_for_addresses(options, directory)
-        os.execve(sys.executable, _daemon_command(), _daemon_environment(options))
+        os.execve(sys.executable, *_launch(options))
     _start_daemon(options, directory)
     if arguments.verbose:
         print(f"mount.aspen: {options.fsname} mounted on {options.mountpoint}", file=sys.stderr)
     return ExitCode.OK
+
+
+def _restart(kept: KeptMount, options: MountOptions) -> None:
+    options = kept.at_same_place(options)
+    readiness.print_warnings(kept.restart(options, plan(options)).get("warning", ""))
+
+
+def _rejoin(options: MountOptions) -> bool:
+    """Handles the first mount command after a crash of this node's daemon, or one during a pause. Returns
+    True if a successor serves the mount with these options, and False if it has to be mounted anew.
+    """
+    directory = StateDirectory(Path(options.state_dir))
+    if (kept := KeptMount.find(directory)) and kept.is_mounted and not kept.was_interrupted:
+        mounts.probe(kept.options.mountpoint)  # the keeper may be about to learn of a crash
+        kept = KeptMount.find(directory)
+    if kept is None or not kept.was_interrupted:
+        return False
+    if not kept.is_mounted:  # `umount -l` has removed it, and files may still be open
+        kept.stop()
+        return False
+    options = kept.at_same_place(options)
+    if options.mountpoint != kept.options.mountpoint or (report := kept.wait()) is None:
+        return False
+    print(f"mount.aspen: {options.mountpoint}: the mount has outlived its daemon", file=sys.stderr)
+    if kept.is_same(options):
+        readiness.print_warnings(report.get("warning", ""))
+    else:
+        _restart(kept, options)
+    return True
 
 
 def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions:
@@ -235,6 +277,7 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
     namespace = arguments.namespace
     path = f"/proc/{namespace}/ns/mnt" if namespace.isdecimal() else namespace
     given = {"-f": arguments.foreground, "-s": arguments.sloppy, "-v": arguments.verbose}
+    given["--restart"] = arguments.restart
     os.execvp(
         "nsenter",
         [
@@ -513,12 +556,30 @@ def _daemon_command() -> list[str]:
     return [sys.executable, "-P", "-m", "aspenfs.cli.daemon"]
 
 
-def _daemon_environment(options: MountOptions) -> dict[str, str]:
+def _keeper_command() -> list[str]:
+    return [sys.executable, "-P", "-m", "aspenfs.cli.keeper"]
+
+
+def plan(options: MountOptions) -> Plan:
+    """Returns how a keeper starts the daemon of this installation."""
+    variables = {"PYTHONPATH": os.environ.get("PYTHONPATH")}
+    return Plan(
+        command=_daemon_command(),
+        variables=variables,
+        options=options.to_json(),
+        pause_max_s=options.pause_max_s,
+    )
+
+
+def _launch(options: MountOptions) -> tuple[list[str], dict[str, str]]:
+    """Returns the command and the environment of the keeper, or of the daemon if the mount has no keeper."""
     # An administrator's own malloc settings win; mount(8) may run us with no PATH.
     environment = {"PATH": PATH_DEFAULT, **MALLOC_ENVIRONMENT, **os.environ}
     environment.pop(readiness.READY_FD_VARIABLE, None)
-    environment[readiness.OPTIONS_VARIABLE] = options.to_json()
-    return environment
+    if not options.keeper:
+        return _daemon_command(), environment | {readiness.OPTIONS_VARIABLE: options.to_json()}
+    environment.pop(readiness.OPTIONS_VARIABLE, None)  # of a daemon whose hook runs this
+    return [*_keeper_command(), options.state_dir], environment | {PLAN_VARIABLE: json.dumps(plan(options))}
 
 
 def _start_daemon(
@@ -527,13 +588,13 @@ def _start_daemon(
     """Starts the daemon in its own session and waits until the mount responds. Raises Refused if it
     does not.
     """
-    environment = _daemon_environment(options)
+    command, environment = _launch(options)
     environment.pop("NOTIFY_SOCKET", None)  # it is not this service's main process
     reader, writer = os.pipe()
     environment[readiness.READY_FD_VARIABLE] = str(writer)
     log = logs.open_log(directory.log)
     child = subprocess.Popen(
-        _daemon_command(),
+        command,
         env=environment,
         cwd="/",
         start_new_session=True,
@@ -575,6 +636,7 @@ def _check_mounted(path: str, log: Path) -> None:
 
 
 def _death_message(status: int, log: Path) -> str:
+    status = 128 - status if status > 128 else status  # as a keeper passes a signal on
     how = f"was killed by signal {-status}" if status < 0 else f"ended with exit code {status}"
     with log.open("rb") as lines:
         lines.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))

@@ -5,6 +5,7 @@ mount(8) also passes the options from fstab(5) and the mount table.
 """
 
 import ctypes
+import errno
 import os
 import shlex
 from collections.abc import Sequence
@@ -20,8 +21,11 @@ from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory
 
 REMOUNT: Final = "remount"
+# The fields of MountOptions that not even a new daemon can change, because the kernel keeps them.
+FIXED_FIELDS: Final = ("name", "subtree", "mountpoint", "state_dir", "allow_other", "fsname", "acl", "keeper")
 MS_REMOUNT: Final = 32  # mount(2)
 _FLAGS: Final = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "nosymfollow": 256}
+_ATIME_FLAGS: Final = {"noatime": 1 << 10, "relatime": 1 << 21}
 _OPPOSITES: Final = {
     "rw": "ro",
     "suid": "nosuid",
@@ -57,9 +61,32 @@ def remount(mountpoint: str, option_lists: Sequence[str]) -> None:
         elif option.partition("=")[0] not in _SHOWN:
             others.append(option)
     _check_unchanged(mount.mountpoint, others)
+    _set_flags(mount.mountpoint, sum(_FLAGS[word] for word in flags))
+
+
+def change_flags(old: MountOptions, new: MountOptions) -> None:
+    """Applies the flags of the kernel in which `new` differs from `old`. Raises Busy or OSError."""
+    before, after, mount = _flags_of(old), _flags_of(new), mounts.find_mount(new.mountpoint)
+    if mount is not None and (before, old.atime) != (after, new.atime):
+        flags = {word for word in mount.options if word in _FLAGS} - (before - after) | (after - before)
+        try:
+            _set_flags(mount.mountpoint, _ATIME_FLAGS[new.atime] | sum(_FLAGS[word] for word in flags))
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            raise errors.Busy(
+                f"{mount.mountpoint} cannot become read-only while files are open for writing, or open "
+                f"without a name; `fuser -vm {mount.mountpoint}` lists the programs"
+            ) from None
+
+
+def _flags_of(options: MountOptions) -> set[str]:
+    return options.fuse_options() & _FLAGS.keys()
+
+
+def _set_flags(mountpoint: str, flags: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    number = MS_REMOUNT | sum(_FLAGS[word] for word in flags)
-    if libc.mount(None, os.fsencode(mount.mountpoint), None, ctypes.c_ulong(number), None):
+    if libc.mount(None, os.fsencode(mountpoint), None, ctypes.c_ulong(MS_REMOUNT | flags), None):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), mountpoint)
 
 
@@ -68,18 +95,19 @@ def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
     served = running_options(mountpoint)
     for field, value in given.items():
         if field == "acl" and served is not None and served.acl is None:  # the cluster has decided
-            served = replace(served, acl=_has_acl(served))
+            served = replace(served, acl=has_acl(served))
         if field != "create" and served is not None and getattr(served, field) != value:
-            advice = "umount it, and mount it again"
+            stays = served.keeper and field not in FIXED_FIELDS
+            advice = "run `aspen restart -o OPTION`" if stays else "umount it, and mount it again"
             if served.unit:
-                restart = shlex.join(["systemctl", "restart", served.unit])
+                restart = shlex.join(["systemctl", "reload" if stays else "restart", served.unit])
                 advice = f"put it into ASPEN_OPTIONS of the unit's file in /etc/aspenfs, and run `{restart}`"
-            raise errors.InvalidArgument(
-                f"{field.removesuffix('_s')} cannot be changed while {mountpoint} is mounted: {advice}"
-            )
+            when = "by a remount" if stays else f"while {mountpoint} is mounted"
+            raise errors.InvalidArgument(f"{field.removesuffix('_s')} cannot be changed {when}: {advice}")
 
 
-def _has_acl(served: MountOptions) -> bool:
+def has_acl(served: MountOptions) -> bool:
+    """Whether the running mount enforces ACLs, by its own option or by the cluster's."""
     last = last_mount.find(StateDirectory(Path(served.state_dir)))
     return last is not None and "acl" in last.options
 

@@ -76,6 +76,10 @@ class ClusterAcl:
             await self._record()
         self._is_decided = True
 
+    def inherit(self, is_on: bool) -> None:
+        """Takes the place of `decide` in a successor, since the kernel keeps the setting of the mount."""
+        self.is_on, self._is_decided = is_on, True
+
     async def run(self) -> None:
         """Writes the row `c/acl`, if ACLs are on, as soon as the cluster's feature level allows it."""
         while self.is_on and not self.is_recorded:

@@ -59,4 +59,8 @@ class CacheExpiry:
             expire(parent, name)
             count += 1
         self._must_expire = False
+        mark = self.notifier.mark()
+        while not self.notifier.is_finished(mark):
+            await pause()
+        self.filesystem.coherence.long_timeouts_ended()
         log.info("names that the kernel had kept: %d", count)

@@ -48,7 +48,9 @@ class ClusterParts:
         peers: DeferredPeers,
         clock: SystemClock,
         incarnation: identity.Incarnation,
+        has_network: bool | None = None,
     ) -> None:
+        """`has_network` is that of the previous daemon, for a mount that is taken over."""
         self._store, self._chunks, self._clock = store, chunks, clock
         consensus, entropy = store.consensus, SystemEntropy()
         self.members = MemberManager(store, consensus, peers, chunks.replicator.lacking)
@@ -58,7 +60,7 @@ class ClusterParts:
         if settings is None and own is not None and not store.alone:
             settings = peer_settings.recreate(path, own.name, own.addresses)
         # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
-        self.has_network = settings is not None
+        self.has_network = settings is not None if has_network is None else has_network
         self.peering = PeerService(
             path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings
         )

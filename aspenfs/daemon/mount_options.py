@@ -32,6 +32,7 @@ LogLevel = Literal["debug", "info", "warning", "error"]
 _OPTION = re.compile(r'(?:[^,"]|"[^"]*"?)+')
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
+PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
 REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes")
 HOOKS_FILE = "/etc/aspenfs/hooks.toml"
@@ -78,6 +79,8 @@ class MountOptions:
     listen: str | None = None  # HOST:PORT for other nodes; None: what the state directory says
     advertise: tuple[str, ...] = ()  # HOST:PORT that other nodes connect to; (): from the state directory
     fsname: str  # the first column of df(1); NAME[:/subtree] unless chosen
+    keeper: bool = True  # the mount outlives its daemon
+    pause_max_s: float = 120.0  # that programs wait for a successor; then the mount gives ENOTCONN
     unit: str | None = None  # of systemd, which runs the daemon
     # The options, given or remembered, that repeat this mount; without state_dir= and create.
     words: tuple[str, ...] = dataclasses.field(default=(), compare=False)
@@ -161,6 +164,15 @@ def parse_mount(
     values.setdefault("fsname", name if subtree == "/" else f"{name}:{subtree}")
     values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
     return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
+
+
+def changed_words(words: Sequence[str], option_lists: Sequence[str]) -> list[str]:
+    """Returns the `words` of a running mount, with the options of `option_lists` in place of those that set
+    the same. Raises InvalidArgument.
+    """
+    new, fields = list(split_options(option_lists)), given_options(option_lists).keys()
+    kept = _inherited(words, new) + [word for word in words if not is_remembered(word)]
+    return [*(word for word in kept if not fields & given_options([join_options([word])])), *new]
 
 
 def state_directory_from_options(
@@ -328,6 +340,14 @@ def _seconds(key: str, text: str) -> float:
     raise errors.InvalidArgument(f"option {key} is in seconds, 0 to {TIMEOUT_S_MAX:.0f}; not {text!r}")
 
 
+def _pause_seconds(key: str, text: str) -> float:
+    if re.fullmatch(r"\d+(\.\d+)?", text) and PAUSE_S_MIN <= float(text) <= TIMEOUT_S_MAX:
+        return float(text)
+    raise errors.InvalidArgument(
+        f"option {key} is in seconds, {PAUSE_S_MIN:.0f} to {TIMEOUT_S_MAX:.0f}; not {text!r}"
+    )
+
+
 def _microseconds(key: str, text: str) -> int:
     if re.fullmatch(r"\d{1,9}", text) and int(text) <= SPIN_US_MAX:
         return int(text)
@@ -449,6 +469,8 @@ _SWITCHES: dict[str, tuple[str, object]] = {
     "acl": ("acl", True),
     "noacl": ("acl", False),
     "create": ("create", True),
+    "keeper": ("keeper", True),
+    "nokeeper": ("keeper", False),
 }
 
 _WINNING = frozenset({"nosuid", "nodev"})
@@ -460,6 +482,7 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "consistency": ("consistency", _choice(get_args(Consistency))),
     "attr_timeout": ("attr_timeout_s", _seconds),
     "entry_timeout": ("entry_timeout_s", _seconds),
+    "pause_max": ("pause_max_s", _pause_seconds),
     "spin_us": ("spin_us", _microseconds),
     "state_dir": ("state_dir", _absolute),
     "log_level": ("log_level", _choice(get_args(LogLevel))),

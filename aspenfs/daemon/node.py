@@ -42,6 +42,7 @@ from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
 from aspenfs.daemon.status.recent_events import RecentEvents
+from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause
 from aspenfs.daemon.trees import Trees
 from aspenfs.features import records
@@ -49,7 +50,7 @@ from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.resources import Resources
 from aspenfs.features.status.tree.tree import metrics as metrics_text
-from aspenfs.fuse import handshake
+from aspenfs.fuse import handshake, tap
 from aspenfs.fuse.extra_requests import ExtraRequests
 from aspenfs.fuse.handshake import Handshake
 from aspenfs.fuse.locks import lock_calls, lock_fast_paths
@@ -57,14 +58,16 @@ from aspenfs.fuse.loop import SPIN_US
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
-from aspenfs.fuse.session import serve
+from aspenfs.fuse.session import Keeping, serve
 from aspenfs.host import descriptors, identity, installed, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.periodic import TRANSIENT_ERRORS
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.ledger import plain_table
 from aspenfs.web import metrics_endpoint
 from aspenfs.web.server import HttpServer
 
@@ -76,8 +79,14 @@ GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is
 class Node:
     """All parts of one mounted node. Must be constructed inside the trio loop that runs it."""
 
-    def __init__(self, options: MountOptions, directory: StateDirectory) -> None:
-        self.options, self.directory = options, directory
+    def __init__(
+        self, options: MountOptions, directory: StateDirectory, takeover: Takeover | None = None
+    ) -> None:
+        self.options, self.directory, self.takeover = options, directory, takeover
+        ledger = None if takeover is None else takeover.ledger
+        table = plain_table if ledger is None else ledger.table
+        # What the kernel was told at the mount, and so holds for every successor.
+        self._terms = terms = table("terms")
         descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
@@ -115,7 +124,7 @@ class Node:
         )
         chunk_sync.attach(chunks.replicator)
         self.cluster = cluster = ClusterParts(
-            options, directory.path, disk, store, chunks, peers, clock, incarnation
+            options, directory.path, disk, store, chunks, peers, clock, incarnation, terms.get("has network")
         )
         self.chunks_control = ChunksControl(
             store,
@@ -137,13 +146,16 @@ class Node:
             tasks=self.tasks,
             is_member=cluster.is_member,
             yield_to_loop=trio.lowlevel.checkpoint,
+            table=table,
         )
         cluster.members.before_removal.append(volume.delegations.recalls.ask_to_leave)
         self.events = RecentEvents(cluster.view, cluster.summary, clock.time_ns)
         self.losses = LostChanges(volume, self.tasks, directory.path, self.events.note)
 
-        self.notifier = notifier = Notifier()
-        coherence = Coherence(store, options.consistency, notifier, pause, has_network=cluster.has_network)
+        self.notifier = notifier = Notifier(invalidate_inodes=tap.drop_inodes)
+        coherence = Coherence(
+            store, options.consistency, notifier, pause, has_network=cluster.has_network, table=table
+        )
         self.overrides = AttributeOverrides(
             options.uid,
             options.gid,
@@ -159,6 +171,7 @@ class Node:
             trio.lowlevel.checkpoint,
             owners_shown=self.overrides.shows_owners,
             page_bytes=mmap.PAGESIZE,
+            ledger=ledger,
         )
         notifier.track(lambda: [ROOT_INODE, *filesystem.inodes.known], filesystem.inodes.knows)
         self.expiry = CacheExpiry(filesystem, notifier)
@@ -185,6 +198,7 @@ class Node:
                 metrics=status.metrics,
                 node_names=cluster.node_names,
                 peers=peers,
+                succession=takeover,
                 unseal=options.unseal,
                 hooks_file=options.hooks,
                 usage=chunks.usage,
@@ -208,17 +222,22 @@ class Node:
         status.figures.extend((trees.figures, chunks.objects.figures, self.front.figures))
         status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
         status.series.append(trees.series)
+        if takeover is not None:
+            status.figures.append(lambda: {"takeovers": takeover.generation})
+            status.warnings.append(takeover.warnings)
         store.replaced.extend((filesystem.replaced, volume.delegations.state_replaced))
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
         store.suspended.extend((volume.forget_ids, lambda: coherence.invalidate_all(filesystem.inodes.known)))
         self.stop = trio.Event()
+        self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
+        self._is_unmounting = self._is_unmounted = False
         self._announcing = trio.CancelScope()
 
     # --- startup and shutdown ---
 
     async def run(self, progress: MountCallbacks) -> None:
-        """Serves until unmounted, stopped by a signal, or the store fails."""
-        options = self.options
+        """Serves until unmounted, stopped by a signal, asked to hand over, or the store fails."""
+        options, takeover = self.options, self.takeover
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.store.run)
@@ -233,8 +252,11 @@ class Node:
                 await nursery.start(partial(control.serve, str(self.directory.control_socket)))
                 is_new = await self._ensure_formatted()
                 await self._decide_acl(is_new=is_new)
+                is_behind = not await self._catch_up()
                 self.store.observe(self.filesystem.observe, self.filesystem.keyspaces)
                 self.losses.begin()
+                if takeover is not None and takeover.is_successor:
+                    self.filesystem.take_over(takeover.generation, is_behind=is_behind)
                 await self.trees.begin()
                 log.info("state is open revision=%d", self.store.revision)
                 if options.subtree != "/":
@@ -258,14 +280,18 @@ class Node:
                 nursery.start_soon(self.expiry.run)
                 nursery.start_soon(self._signals)
                 nursery.start_soon(self.events.run)
-                gc.collect()
+                if takeover is not None:
+                    nursery.start_soon(takeover.listen, self.stop.set, self._keeper_gone)
+                    takeover.begin_serving()
+                if not self._is_kept:  # programs wait for a successor
+                    gc.collect()
                 gc.freeze()
                 gc.set_threshold(*GC_THRESHOLDS)
                 operations = Operations(self.filesystem, self.overrides, acl=self.cluster.acl.is_on)
                 calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
                 fast_paths = lock_fast_paths(self.filesystem)
                 try:
-                    await serve(
+                    stays = await serve(
                         operations,
                         RawCalls(calls, self._handshake().initialised, fast_paths, operations.endless),
                         options.mountpoint,
@@ -273,19 +299,64 @@ class Node:
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,
                         no_spin=lambda: self.store.committing or self.chunks.sync.busy,
                         notifier=self.notifier,
-                        ready=partial(nursery.start_soon, self._announce, progress),
+                        ready=partial(self._mounted, nursery, progress),
                         stop=self.stop,
+                        keeping=self._keeping(),
                     )
                 finally:
                     self._announcing.cancel()
-                    progress.unmounted()
-                    await self._finish()
+                    if self._is_unmounted or not self._is_kept:
+                        progress.unmounted()
+                        await self._finish(hands_over=False)
+                if stays:
+                    await self._finish(hands_over=True)
                 nursery.cancel_scope.cancel()
         finally:
             try:
                 self.store.close()  # syncs the chunks that its log names
             finally:
                 self.chunk_store.close()
+        if takeover is not None and stays:
+            self.filesystem.hand_over()
+            takeover.handed_over()
+
+    # --- takeover ---
+
+    async def _catch_up(self) -> bool:
+        """Waits until a successor has applied all that the previous daemon has shown or proposed. Returns
+        False if it may lack some of that, because there is no majority.
+        """
+        if self.takeover is None or not self.takeover.is_successor or self.store.alone:
+            return True
+        try:
+            if self.takeover.follows_crash:
+                await self.store.txn([], [])  # a node's proposals are decided in their order
+            await self.store.barrier()
+        except TRANSIENT_ERRORS as error:
+            log.warning("taking over without the other nodes: %s", error)
+            return not self.takeover.follows_crash
+        return True
+
+    def _keeping(self) -> Keeping | None:
+        takeover = self.takeover
+        if takeover is None:
+            return None
+
+        def stays() -> bool:
+            # After a fault of the disk, changes that have returned may be gone: the programs must learn that.
+            is_sound = not isinstance(self.store.health.failure, errors.SyncFailed | errors.Corrupt)
+            return self._is_kept and is_sound and not (self._is_unmounting or takeover.is_keeper_gone)
+
+        def ending() -> None:
+            self._is_unmounted = True
+            takeover.ending()
+
+        connection = takeover.facts.get("connection")
+        return Keeping(takeover.slots, takeover.follows_crash, connection, stays, ending)
+
+    def _keeper_gone(self) -> None:
+        if self.options.foreground:  # whoever runs the keeper takes the service for ended
+            self.stop.set()
 
     def _control_server(self) -> ControlServer:
         store, chunks = self.store, self.chunks
@@ -323,11 +394,15 @@ class Node:
         A single node that an older release mounted with `acl` keeps its feature level, so that a downgrade
         stays possible. It remembers the option locally and reports it to nodes that join.
         """
+        if "acl" in self._terms:
+            self.cluster.acl.inherit(self._terms["acl"])
+            return
         last = last_mount.find(self.directory)
         others = self.cluster.members.configuration.members - {self.store.node_id}
         await self.cluster.acl.decide(
             others, may_raise_level=is_new or bool(last and "acl" not in last.options)
         )
+        self._terms.update({"acl": self.cluster.acl.is_on, "has network": self.cluster.has_network})
 
     def _handshake(self) -> Handshake:
         return Handshake(
@@ -351,11 +426,11 @@ class Node:
             return [f"the options are not remembered: {self.directory.last_mount}: {error.strerror}"]
         return []
 
-    async def _finish(self) -> None:
-        """Shuts down after the unmount: stops the trees, gives up the read lease, and transfers
+    async def _finish(self, *, hands_over: bool) -> None:
+        """Shuts down after the last request: stops the trees, gives up the read lease, and transfers
         leadership.
         """
-        await self.trees.end()
+        await self.trees.end(hands_over=hands_over)
         self.losses.end()
         try:
             self.store.consensus.retire()
@@ -366,9 +441,13 @@ class Node:
         except Exception:
             log.exception("another node becomes the leader when this one is gone")
 
-    async def _announce(self, progress: MountCallbacks) -> None:
-        """Reports that the mount responds, waits for the trees' startup work, and then reports readiness."""
+    def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks) -> None:
         progress.mounted()
+        self._is_kept = self.takeover is not None
+        nursery.start_soon(self._announce, progress)
+
+    async def _announce(self, progress: MountCallbacks) -> None:
+        """Waits for the trees' startup work, and then reports readiness."""
         with self._announcing:
             warnings = await trio.to_thread.run_sync(self._remember)
             warnings += [*await self.trees.ready(), *map(": ".join, self.cluster.acl_problems())]
@@ -409,4 +488,5 @@ class Node:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
             async for number in received:
                 log.info("stopping signal=%s", signal.Signals(number).name)
+                self._is_unmounting = True
                 self.stop.set()

@@ -1,18 +1,21 @@
 """The daemon's entry point: sets up logging, locks the state directory, reports readiness and picks the exit
 code.
 
-`mount.aspen` starts it with the options in ASPEN_MOUNT_OPTIONS and a pipe for the report in ASPEN_READY_FD.
+It gets the options in ASPEN_MOUNT_OPTIONS, and reports to its keeper or else to the pipe in ASPEN_READY_FD.
 Under systemd it runs in the foreground. The node itself is built in `node.py`.
 """
 
 import logging
 import os
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import trio
 
 from aspenfs import errors
 from aspenfs.daemon import logs
+from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.readiness import (
@@ -27,6 +30,7 @@ from aspenfs.daemon.readiness import (
     watchdog_s,
 )
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
+from aspenfs.daemon.takeover import KeeperGone, Takeover
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, state_directory
 
@@ -48,41 +52,68 @@ def main() -> int:
     options = MountOptions.from_json(os.environ[OPTIONS_VARIABLE])
     directory = state_directory(os.environ, os.geteuid(), options.state_dir)
     channel: int | None = ready_fd(os.environ)
-    logs.begin(directory.log, options.log_level, foreground=channel is None)
+    logs.begin(directory.log, options.log_level, foreground=options.foreground)
+    try:
+        takeover = Takeover() if CHANNEL_VARIABLE in os.environ else None
+    except KeeperGone:
+        return EXIT_MOUNT
+    send_report = partial(report, channel) if takeover is None else takeover.report
+    notify = sd_notify if takeover is None else takeover.notify
     reported = False
+    # Whether a successor needs the lock. So does the next one, if this one fails to start.
+    is_kept = takeover is not None and takeover.is_successor
 
     def mounted() -> None:
-        mount = mounts.find_mount(options.mountpoint)
-        lock.serves(None if mount is None else mount.minor)
+        nonlocal is_kept
+        connection = None
+        if not is_kept:
+            mount = mounts.find_mount(options.mountpoint)
+            lock.serves(connection := None if mount is None else mount.minor)
+        if takeover is not None:
+            takeover.serving(directory, lock.fileno(), connection)
+            is_kept = True
         if options.unseal is not None:
-            sd_notify("STATUS=waiting for a majority, to open the secrets")
+            notify("STATUS=waiting for a majority, to open the secrets")
 
     def ready(message: ReadinessReport) -> None:
         nonlocal reported
         reported = True
-        report(channel, message)
+        send_report(message)
 
     def unmounted() -> None:
+        nonlocal is_kept
+        is_kept = False
         log.info("unmounted mountpoint=%s", options.mountpoint)
         lock.serves(None)
-        sd_notify("STOPPING=1")
+        notify("STOPPING=1")
 
     os.umask(0o077)
     try:
-        with StateLock.acquire(directory, wait_s=ENDING_S) as lock:
-            trio.run(_run, options, directory, MountCallbacks(mounted, ready, unmounted))
+        if takeover is None or takeover.lock is None:
+            lock = StateLock.acquire(directory, wait_s=ENDING_S)
+        else:
+            lock = StateLock.inherit(directory, takeover.lock)
+        try:
+            trio.run(_run, options, directory, MountCallbacks(mounted, ready, unmounted), takeover)
             log.info("the daemon ends: all is on disk")
+        finally:
+            if not is_kept:
+                lock.release()
     except (Exception, BaseExceptionGroup) as error:
         cause = _first_error(error)
         if not isinstance(cause, errors.AspenError | OSError):
             log.exception("the daemon ends because of a bug")
         log.error("%s", cause)
-        if reported:
-            return EXIT_MOUNT  # systemd restarts it, which may help after any error
-        code = exit_code(cause, is_unit=options.unit is not None)
-        report(channel, {"error": str(cause), "exit": code})
-        return code
-    return EXIT_OK
+        code = EXIT_MOUNT  # systemd restarts it, which may help after any error
+        if not reported:
+            code = exit_code(cause, is_unit=options.unit is not None)
+        if is_kept or not reported:
+            send_report({"error": str(cause) or repr(cause), "exit": code})
+    else:
+        code = EXIT_OK
+    if is_kept:
+        os._exit(code)  # programs are waiting, and Python's own end takes a tenth of a second
+    return code
 
 
 def exit_code(cause: BaseException, *, is_unit: bool) -> int:
@@ -94,22 +125,26 @@ def exit_code(cause: BaseException, *, is_unit: bool) -> int:
     return EXIT_CONFIGURATION if is_unit and not isinstance(cause, _TRANSIENT) else EXIT_MOUNT
 
 
-async def _run(options: MountOptions, directory: StateDirectory, progress: MountCallbacks) -> None:
+async def _run(
+    options: MountOptions, directory: StateDirectory, progress: MountCallbacks, takeover: Takeover | None
+) -> None:
+    deadline_s = watchdog_s(os.environ, os.getpid()) if takeover is None else takeover.watchdog_s
+    ping = partial(sd_notify, ALIVE) if takeover is None else takeover.alive
     async with trio.open_nursery() as nursery:
-        if (deadline_s := watchdog_s(os.environ, os.getpid())) is not None:
-            nursery.start_soon(_ping_watchdog, deadline_s / _PINGS_PER_WATCHDOG)
-        await Node(options, directory).run(progress)
+        if deadline_s is not None:
+            nursery.start_soon(_ping_watchdog, ping, deadline_s / _PINGS_PER_WATCHDOG)
+        await Node(options, directory, takeover).run(progress)
         nursery.cancel_scope.cancel()
 
 
-async def _ping_watchdog(period_s: float) -> None:
-    """Pings the systemd watchdog from the loop that serves the mount, so the pings stop if that loop hangs.
+async def _ping_watchdog(ping: Callable[[], None], period_s: float) -> None:
+    """Pings the watchdog from the loop that serves the mount, so the pings stop if that loop hangs.
 
     The pings do not depend on other nodes, because a restart would not restore a quorum.
     """
     while True:
         await trio.sleep(period_s)
-        sd_notify(ALIVE)
+        ping()
 
 
 def _first_error(error: BaseException) -> BaseException:

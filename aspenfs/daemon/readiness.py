@@ -1,8 +1,8 @@
 """The report by which a starting daemon announces that it is ready, or why it failed.
 
-A daemon started by `mount.aspen` writes one line of JSON to an inherited pipe: `report` is the daemon's end
-and `await_report` is the other. In the foreground the report goes to stderr. If NOTIFY_SOCKET is set, systemd
-is notified too; this module implements sd_notify(3) itself.
+A daemon started by `mount.aspen`, or its keeper for it, writes one line of JSON to an inherited pipe:
+`report` is that end and `await_report` is the other. In the foreground the report goes to stderr. If
+NOTIFY_SOCKET is set, systemd is notified too; this module implements sd_notify(3) itself.
 """
 
 import json
@@ -50,14 +50,14 @@ def ready_fd(environ: Mapping[str, str]) -> int | None:
     return int(text)
 
 
-def report(descriptor: int | None, message: ReadinessReport) -> None:
+def report(descriptor: int | None, message: ReadinessReport, environ: Mapping[str, str] = os.environ) -> None:
     """Sends the outcome of the start to `mount.aspen` or stderr, and to systemd. Closes the pipe, so call it
     only once.
     """
     if message.get("ready"):
-        sd_notify("READY=1\nSTATUS=mounted")
+        sd_notify("READY=1\nSTATUS=mounted", environ)
     else:
-        sd_notify(f"STATUS={message.get('error', 'failed')}")
+        sd_notify(f"STATUS={message.get('error', 'failed')}", environ)
     if descriptor is None:
         if "error" in message:
             print(f"mount.aspen: {message['error']}", file=sys.stderr, flush=True)

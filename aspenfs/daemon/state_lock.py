@@ -1,7 +1,8 @@
 """The lock file that allows one daemon per state directory, and the pid file that identifies the daemon.
 
 The lock is flock(2) on the file `lock`. The kernel releases it however the process ends, so there is never a
-stale lock. `daemon.pid` is informational and plays no part in locking.
+stale lock. `daemon.pid` is informational and plays no part in locking. A keeper shares the lock with its
+daemons, so nothing else can use the directory between two of them.
 
 While the holder serves a mount, `lock` contains the number of the FUSE connection (`mounts.Mount.minor`). A
 holder without a connection is starting or stopping, so it is worth waiting for the lock.
@@ -10,6 +11,7 @@ holder without a connection is starting or stopping, so it is worth waiting for 
 import fcntl
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -51,11 +53,26 @@ class StateLock:
                     raise errors.Busy(_busy_message(directory, connection))
                 time.sleep(_LOOK_S)
             os.ftruncate(descriptor, 0)  # a killed holder may have left its number
+            _remove_keeper_files(directory)
             _write_pid(directory)
         except BaseException:
             os.close(descriptor)
             raise
         return cls(directory, descriptor)
+
+    @classmethod
+    def inherit(cls, directory: StateDirectory, descriptor: int) -> Self:
+        """Goes on with the lock that a keeper holds, and writes `daemon.pid`."""
+        try:
+            _write_pid(directory)
+        except OSError:  # a full disk: the file's block is reused
+            with suppress(OSError), directory.pid.open("r+", encoding="ascii") as file:
+                file.write(f"{os.getpid()}\n")
+                file.truncate()
+        return cls(directory, descriptor)
+
+    def fileno(self) -> int:
+        return self._descriptor
 
     def serves(self, connection: int | None) -> None:
         """Writes the number of the served FUSE connection into the lock file, or clears it for None."""
@@ -69,6 +86,8 @@ class StateLock:
             return
         # The pid file goes first: once the lock is free, a file of that name is the next daemon's.
         self._directory.pid.unlink(missing_ok=True)
+        _remove_keeper_files(self._directory)
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # also for the keeper
         os.close(self._descriptor)
         self._descriptor = -1
 
@@ -79,6 +98,11 @@ class StateLock:
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.release()
+
+
+def _remove_keeper_files(directory: StateDirectory) -> None:
+    directory.keeper_pid.unlink(missing_ok=True)
+    directory.keeper_socket.unlink(missing_ok=True)
 
 
 def _try_lock(descriptor: int) -> bool:

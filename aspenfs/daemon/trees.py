@@ -142,17 +142,18 @@ class Trees:
         """Waits for the features' startup work and returns its warnings. `run` must be running."""
         return [warning for _, startup in self._startups if (warning := await startup.ready())]
 
-    async def end(self) -> None:
-        """Stops `run` after the unmount, then calls each feature's `end` callback.
+    async def end(self, *, hands_over: bool = False) -> None:
+        """Stops `run` after the last request, then calls each feature's `end` or `hand_over` callback.
 
         Raises SyncFailed. Other errors are logged, and the unfinished work is left to the next start.
         """
         self._runs.cancel()
         await self._ended.wait()
         for record, *rest in self._parts:
-            if record.end is not None:
+            end = record.hand_over if hands_over and record.hand_over is not None else record.end
+            if end is not None:
                 try:
-                    await record.end(*rest)
+                    await end(*rest)
                 except errors.SyncFailed:
                     raise  # nothing may be built upon what was written
                 except Exception:

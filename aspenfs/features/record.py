@@ -64,7 +64,8 @@ class Feature:
     `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
     `fallback_route`: is tried after the routes of all features.
     `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
-    `end`: work that is left then. `startup`: work that the mount waits for, if this mount has any.
+    `end`: work that is left then. `hand_over`: is called in place of `end` when the mount goes on under a
+    successor. `startup`: work that the mount waits for, if this mount has any.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
     `monitor`: warnings, and metrics with labels. `metric_prefix`: begins their names, in place of `name`.
@@ -84,6 +85,7 @@ class Feature:
     begin: Callable[[Resources, Any], Awaitable[None]] | None = None
     run: Callable[[Resources, Any], Awaitable[None]] | None = None
     end: Callable[[Resources, Any], Awaitable[None]] | None = None
+    hand_over: Callable[[Resources, Any], Awaitable[None]] | None = None
     monitor: Callable[[Resources, Any], Monitor] | None = None
     startup: Callable[[Resources, Any], Startup | None] | None = None
     check: Callable[[Scannable], Iterable[Problem]] | None = None

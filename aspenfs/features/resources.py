@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
@@ -15,6 +15,20 @@ from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree, Usage
 
 T = TypeVar("T")
+
+
+class Succession(Protocol):
+    """Passes descriptors from a daemon that hands over to its successor. The keeper holds them meanwhile,
+    reads nothing from them, and closes them when a successor is ready.
+    """
+
+    def leave(self, name: str, descriptor: int) -> None:
+        """Leaves a copy of `descriptor` to the successor. Call it in `Feature.hand_over`."""
+
+    def take(self, name: str) -> int | None:
+        """Returns what the previous daemon has left, for the caller to close. Call it before the mount is
+        ready. If this daemon fails to start, the next one gets the same.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +55,7 @@ class Resources:
     has_network: bool = False  # other nodes can join this one while it is mounted
     tasks: Tasks | None = None  # starts work in the background
     peers: PeerCallbacks | None = None  # asking other nodes
+    succession: Succession | None = None  # None: the mount has no keeper
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks_file: str = ""  # says what hooks may do on this host
     cluster: str = ""  # its name, a slash, and its id in hex

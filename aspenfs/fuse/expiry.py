@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aspenfs.fuse import mounts
+from aspenfs.fuse import mounts, tap
 
 SINCE: Final = (6, 2)  # Linux; earlier ones take the flag for padding and invalidate
 INVAL_ENTRY: Final = 3  # linux/fuse.h, enum fuse_notify_code
 EXPIRE_ONLY: Final = 1
-# struct fuse_out_header: length, the code in place of an error, 0; struct fuse_notify_inval_entry_out: the
-# directory, the length of the name, flags. The name follows, with a zero at its end.
-HEAD: Final = struct.Struct("=IiQQII")
+# struct fuse_notify_inval_entry_out: the directory, the length of the name, flags. The name follows, with a
+# zero at its end.
+HEAD: Final = struct.Struct("=QII")
 
 
 def is_supported() -> bool:
@@ -42,8 +42,7 @@ def expiring() -> Iterator[Callable[[int, bytes], None]]:
     descriptor = os.dup(mounts.dev_fuse_fds()[0])
 
     def expire(inode_p: int, name: bytes) -> None:
-        size = HEAD.size + len(name) + 1
-        os.write(descriptor, HEAD.pack(size, INVAL_ENTRY, 0, inode_p, len(name), EXPIRE_ONLY) + name + b"\0")
+        tap.send(descriptor, 0, INVAL_ENTRY, HEAD.pack(inode_p, len(name), EXPIRE_ONLY) + name + b"\0")
 
     try:
         yield expire

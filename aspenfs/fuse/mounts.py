@@ -200,11 +200,12 @@ def recover_stale(directory: str | os.PathLike[str]) -> int:
         mount = find_mount(directory)
         if mount is None or not is_stale(directory):
             return count
-        _detach(mount.mountpoint)
+        detach(mount.mountpoint)
     raise OSError(errno.ELOOP, "too many stale mounts one over the other", os.fspath(directory))
 
 
-def _detach(mountpoint: str) -> None:
+def detach(mountpoint: str) -> None:
+    """Unmounts lazily, as `umount -l` does. Raises OSError."""
     if os.geteuid() == 0:
         _umount2(mountpoint, _MNT_DETACH | _UMOUNT_NOFOLLOW)
         return

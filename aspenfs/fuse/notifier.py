@@ -93,7 +93,10 @@ class Notifier:
         invalidate_inode: InvalidateInode = pyfuse3.invalidate_inode,
         invalidate_entry: InvalidateEntry = pyfuse3.invalidate_entry,
         expiring: Callable[[], AbstractContextManager[Callable[[int, bytes], None]]] = expiry.expiring,
+        invalidate_inodes: Callable[[Sequence[int]], int] | None = None,
     ) -> None:
+        """`invalidate_inodes` drops many inodes in one call, and returns how many the kernel knew."""
+        self._invalidate_inodes = invalidate_inodes
         self._known_inodes: Callable[[], Iterable[int]] = tuple
         self._is_known: Callable[[int], bool] = lambda inode: False
         self._pending_max, self._workers = pending_max, workers
@@ -122,6 +125,7 @@ class Notifier:
         self._stopping = False
         # Threads of their own: the writes for which they wait need threads, too.
         self._write_backs = trio.CapacityLimiter(4)
+        self._waiting_write_backs: set[trio.CancelScope] = set()
         self._threads: list[threading.Thread] = []
         self._began_s: dict[int, float] = {}  # by thread: the call under way
         self._kernel_calls = self._unknown = self._overflows = 0
@@ -245,7 +249,19 @@ class Notifier:
     async def write_back(self, inode: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that were changed through mappings have been written, and
         are dropped."""
-        await trio.to_thread.run_sync(tap.drop_pages, inode, start, end, limiter=self._write_backs)
+        with trio.CancelScope() as waiting:
+            self._waiting_write_backs.add(waiting)
+            try:
+                await trio.to_thread.run_sync(
+                    tap.drop_pages, inode, start, end, limiter=self._write_backs, abandon_on_cancel=True
+                )
+            finally:
+                self._waiting_write_backs.remove(waiting)
+
+    def abandon_write_backs(self) -> None:
+        """Makes `write_back` return too early, when no request is read or answered any more."""
+        for waiting in self._waiting_write_backs:
+            waiting.cancel()
 
     def statistics(self) -> NotifierStatistics:
         with self._changed:
@@ -386,7 +402,11 @@ class Notifier:
             if failure == errno.ENOENT and inode not in work.again and self._is_known(inode):
                 self._again.append((monotonic() + AGAIN_S, inode))
             yield failure
-        if work.everything:
+        if work.everything and self._invalidate_inodes is not None:
+            inodes = list(self._known_inodes())
+            known = self._invalidate_inodes(inodes)
+            yield from [0] * known + [errno.ENOENT] * (len(inodes) - known)
+        elif work.everything:
             for inode in self._known_inodes():
                 yield self._call(self._invalidate_inode, inode, False)
 

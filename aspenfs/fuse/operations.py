@@ -112,7 +112,7 @@ class Operations(pyfuse3.Operations):
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
         timeouts = filesystem.coherence.timeouts
         self.listed = ListingAges(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
-        self.endless = StreamingFiles()
+        self.endless = StreamingFiles(filesystem.inodes.table("polled"))
         self._negative: dict[float, pyfuse3.EntryAttributes] = {}
 
     # --- attributes ---
@@ -307,6 +307,8 @@ class Operations(pyfuse3.Operations):
     async def read(self, fh: int, off: int, size: int) -> bytes:
         file = self.fs.file(fh)
         if not file.endless:
+            if self.fs.inodes.doubtful:
+                await self.fs.confirm(self.fs.handles[fh].inode)
             return await file.read(off, size)
         waits = not tap.arguments(READ_IN)[5] & os.O_NONBLOCK
         data = await self.endless.read(tap.unique(), file, off, size, waits=waits)

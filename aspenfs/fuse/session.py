@@ -3,20 +3,22 @@
 import logging
 import os
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import pyfuse3
 import trio
 
 from aspenfs import errors
-from aspenfs.fuse import loop, mounts, tap
+from aspenfs.fuse import expiry, loop, mounts, tap
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.raw import RawCalls
+from aspenfs.fuse.slots import Slots
 
 log = logging.getLogger(__name__)
 
 LAST_REQUESTS_S: Final = 30.0  # a request that lacks a majority fails after ten, and then perhaps another one
+_DRAINED_S: Final = 0.002  # between two looks at the slots during a handover
 READ_AHEAD_KIB: Final = 1024  # one READ per MiB instead of eight (reference measurement: +30 %)
 
 
@@ -24,6 +26,16 @@ class MountFailed(errors.AspenError):
     """libfuse could not mount. Its own message is on stderr."""
 
     errno = 5
+
+
+class Keeping(NamedTuple):
+    """What a session needs if a keeper holds its mount."""
+
+    slots: Slots
+    follows_crash: bool
+    connection: int | None  # the number of an inherited mount
+    stays: Callable[[], bool]  # whether the mount is left to a successor, if the session ends now
+    ending: Callable[[], None]  # called before the mount is ended
 
 
 async def serve(
@@ -37,65 +49,116 @@ async def serve(
     notifier: Notifier,
     ready: Callable[[], None],
     stop: trio.Event,
-) -> None:
-    """Mounts at `mountpoint` and serves requests until it is unmounted or `stop` is set. The mount is gone
-    when this returns.
+    keeping: Keeping | None = None,
+) -> bool:
+    """Mounts at `mountpoint`, or takes that mount over, and serves requests until it is unmounted or `stop`
+    is set. Returns True if the mount stays for a successor; otherwise it is gone.
 
     `options` are passed to libfuse. `ready` is called once the mount has answered its first request.
     """
     hooked = loop.install(spin_us=spin_us, no_spin=no_spin)
     tap.reset()
+    inherited = keeping if keeping is not None and keeping.slots.device is not None else None
     try:
-        pyfuse3.init(operations, mountpoint, options)
+        pyfuse3.init(operations, f"/dev/fd/{inherited.slots.device}" if inherited else mountpoint, options)
     except RuntimeError as error:
         raise MountFailed(f"cannot mount at {mountpoint}: {error}") from error
     mount = mounts.find_mount(mountpoint)
+    connection = inherited.connection if inherited else None if mount is None else mount.minor
     try:
         tap.check()
         notifier.start()
         async with trio.open_nursery() as nursery:
             calls.start(nursery)
-            nursery.start_soon(_announce, mountpoint, ready)
-            nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope)
+            if inherited is None:
+                nursery.start_soon(_announce, mountpoint, ready)
+            else:
+                _take_over(inherited, operations, notifier)
+                ready()
+            nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier)
             log.info("serving mountpoint=%s hook=%s workers=%d", mountpoint, hooked, loop.WORKERS)
             await pyfuse3.main(min_tasks=loop.WORKERS, max_tasks=loop.WORKERS)
+            if _stays(keeping):
+                await trio.sleep_forever()  # `_terminate_on` ends it
             nursery.cancel_scope.cancel()
     finally:
-        aborted = not notifier.stop()
-        try:
-            if aborted:
-                _abort(notifier, mount)
-        finally:
-            # Also when unmounted from outside: then it only cleans up.
-            pyfuse3.close(unmount=True)
-            if aborted:
-                mounts.recover_stale(mountpoint)  # libfuse leaves an aborted mount where it is
+        stays = _stays(keeping)
+        if stays:
+            tap.stop_replying()
+            notifier.stop(_DRAINED_S)
+        else:
+            if keeping is not None:
+                keeping.ending()
+            _unmount(mountpoint, connection, notifier, is_inherited=inherited is not None)
+    return stays
 
 
-def _abort(notifier: Notifier, mount: mounts.MountInfo | None) -> None:
+def _stays(keeping: Keeping | None) -> bool:
+    return keeping is not None and keeping.stays() and tap.is_connected()
+
+
+def _take_over(keeping: Keeping, operations: Operations, notifier: Notifier) -> None:
+    """Deals with the requests of the previous daemon, and with the caches that it did not invalidate."""
+    doubt = notifier.expire_entry if expiry.is_supported() else notifier.invalidate_entry
+    for parent, name in keeping.slots.take_over(after_crash=keeping.follows_crash):
+        doubt(parent, name)
+    operations.endless.wake_inherited()
+    operations.fs.invalidate_inherited()
+
+
+def _unmount(mountpoint: str, connection: int | None, notifier: Notifier, *, is_inherited: bool) -> None:
+    """Ends the session and removes its mount. If it was unmounted from outside, this only cleans up."""
+    aborted = not notifier.stop()
+    try:
+        if aborted:
+            _abort(notifier, connection)
+    finally:
+        is_connected = tap.is_connected()
+        pyfuse3.close(unmount=True)
+        mount = mounts.find_mount(mountpoint)
+        if aborted:
+            mounts.recover_stale(mountpoint)  # libfuse leaves an aborted mount where it is
+        elif is_inherited and is_connected and mount is not None and mount.minor == connection:
+            mounts.detach(mountpoint)  # libfuse removes only a mount that it has made
+
+
+def _abort(notifier: Notifier, connection: int | None) -> None:
     """Aborts the FUSE connection, to free a notifier thread that is blocked on a request which will never be
     answered.
     """
     try:
-        if mount is not None:
-            log.info("the kernel holds up a thread of this daemon: aborting connection %d", mount.minor)
-            mounts.abort(mount.minor)
+        if connection is not None:
+            log.info("the kernel holds up a thread of this daemon: aborting connection %d", connection)
+            mounts.abort(connection)
     except OSError as error:
         log.error("the connection cannot be aborted: %s", error)
     if not notifier.stop(10.0):
         log.error("the kernel does not let go of the notifier")
 
 
-async def _terminate_on(stop: trio.Event, calls: RawCalls, session: trio.CancelScope) -> None:
+async def _terminate_on(
+    stop: trio.Event, calls: RawCalls, session: trio.CancelScope, keeping: Keeping | None, notifier: Notifier
+) -> None:
     """Waits for `stop`, then ends the session once the requests in flight are answered, or after
     LAST_REQUESTS_S.
     """
-    await stop.wait()
-    calls.endless.stop()
-    pyfuse3.terminate()
-    await trio.sleep(LAST_REQUESTS_S)
-    log.warning("requests are still under way: they are given up")
-    session.cancel()
+    try:
+        await stop.wait()
+        slots = keeping.slots if keeping is not None and _stays(keeping) else None
+        if slots is not None:
+            tap.stop_reading()
+        calls.endless.stop()
+        pyfuse3.terminate()
+        with trio.move_on_after(LAST_REQUESTS_S) as waiting:
+            while slots is None or not slots.is_drained:  # noqa: ASYNC110 – the tap frees the slots
+                await trio.sleep(LAST_REQUESTS_S if slots is None else _DRAINED_S)
+        if waiting.cancelled_caught:
+            log.warning("requests are still under way: they are given up")
+        session.cancel()
+    finally:
+        if _stays(keeping):  # also after a bug: a handler that is cancelled now must not report an error
+            tap.stop_replying()
+            notifier.abandon_write_backs()
 
 
 async def _announce(mountpoint: str, ready: Callable[[], None]) -> None:

@@ -7,6 +7,7 @@ a killed process waiting. It must also end with the session, and leave workers f
 import contextlib
 import logging
 import select
+import struct
 from typing import Final
 
 import pyfuse3
@@ -20,13 +21,17 @@ from aspenfs.vfs.tree import OpenFile
 log = logging.getLogger(__name__)
 
 WAITING_READS_MAX: Final = REQUESTS_IN_FLIGHT_MAX // 2
+_POLL_IN: Final = struct.Struct("=QQ")  # the handle, and the kernel's number for waking its pollers
+_NOTIFY_POLL: Final = 1
 _LOOK_S: Final = 1.0
 _READABLE: Final = select.POLLIN | select.POLLRDNORM
 _ALWAYS_READY: Final = _READABLE | select.POLLOUT | select.POLLWRNORM
 
 
 class StreamingFiles:
-    def __init__(self) -> None:
+    def __init__(self, polled: dict[int, int] | None = None) -> None:
+        """`polled` is a table of the ledger: by handle, the kernel's number for waking its pollers."""
+        self._polled = {} if polled is None else polled
         self._reads: dict[int, trio.CancelScope] = {}  # by request
         self._handles: dict[OpenFile, pyfuse3.PollHandle] = {}
         self._armed: dict[OpenFile, trio.CancelScope] = {}
@@ -45,6 +50,13 @@ class StreamingFiles:
         while tap.is_connected():  # noqa: ASYNC110 – only one task may wait for the device
             await trio.sleep(_LOOK_S)
         self.stop()
+
+    def wake_inherited(self) -> None:
+        """Makes the processes poll again that waited for a file of the previous daemon."""
+        for number in self._polled.values():
+            with contextlib.suppress(OSError):  # the mount is gone
+                tap.send(tap.device(), 0, _NOTIFY_POLL, struct.pack("=Q", number))
+        self._polled.clear()
 
     def stop(self) -> None:
         """Cancels all waiting reads, at the end of the FUSE session."""
@@ -83,6 +95,8 @@ class StreamingFiles:
         if not file.endless:
             return _ALWAYS_READY
         if handle is not None:
+            if file not in self._handles:
+                self._polled[file.handle] = tap.arguments(_POLL_IN)[1]
             self._handles[file] = handle
         if await file.prepare_read():
             return _READABLE
@@ -91,6 +105,7 @@ class StreamingFiles:
 
     def release(self, file: OpenFile) -> None:
         self._handles.pop(file, None)
+        self._polled.pop(file.handle, None)
         if file in self._armed:
             self._armed[file].cancel()
 

@@ -5,8 +5,8 @@ pyfuse3 passes on neither every request nor every field of a request. `tap.c` in
 custom I/O functions in its session, through which each request and reply passes. Import this module before
 pyfuse3 (`aspenfs/fuse/__init__.py` does). docs/dev/adr/0017 gives the reasons for this design.
 
-Layouts and opcodes are those of linux/fuse.h, in native byte order. All functions but `drop_pages` are called
-in the thread that runs `pyfuse3.main`.
+Layouts and opcodes are those of linux/fuse.h, in native byte order. Only notifications may be sent from
+another thread than the one that runs `pyfuse3.main`.
 """
 
 import contextlib
@@ -14,18 +14,18 @@ import ctypes
 import os
 import select
 import struct
-from collections.abc import Callable, Collection
+from array import array
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 
 _LIBRARY: Final = Path(__file__).with_name("libtap.so")
-_HEADER: Final = struct.Struct("=IIQQIIIHH")
-_OUT_HEADER: Final = struct.Struct("=IiQ")
+HEADER: Final = struct.Struct("=IIQQIIIHH")
 _INVAL_INODE_OUT: Final = struct.Struct("=Qqq")  # inode, offset, length
 _NOTIFY_INVAL_INODE: Final = 2
-ARGUMENTS: Final = _HEADER.size  # where a request's arguments begin
+ARGUMENTS: Final = HEADER.size  # where a request's arguments begin
 
 
 class FuseInHeader(NamedTuple):
@@ -65,7 +65,10 @@ _library: Final = _load()
 _library.tap_patch.argtypes = ctypes.c_uint64, ctypes.c_uint32, ctypes.c_uint32, ctypes.c_uint32
 _Function: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t)
 _library.tap_take.argtypes = _Function, ctypes.c_uint64
-_library.tap_take.restype = None
+_library.tap_take.restype = _library.tap_share.restype = _library.tap_repeat.restype = None
+_library.tap_share.argtypes = ctypes.c_void_p, ctypes.c_void_p
+_library.tap_send.argtypes = ctypes.c_int, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint32
+_library.tap_invalidate.argtypes = ctypes.c_int, ctypes.c_void_p, ctypes.c_int
 _head: Final = memoryview((ctypes.c_ubyte * 128).in_dll(_library, "tap_head")).cast("B")
 _unique: Final = ctypes.c_uint64.from_buffer(_head, 8)
 _fd: Final = ctypes.c_int.in_dll(_library, "tap_fd")
@@ -89,6 +92,11 @@ def check() -> None:
         )
 
 
+def device() -> int:
+    """Returns the session's descriptor of /dev/fuse."""
+    return _fd.value
+
+
 def is_connected() -> bool:
     """Whether the FUSE connection is still open. The kernel ends it for `umount -f`, for example."""
     device = select.poll()
@@ -101,7 +109,7 @@ def is_connected() -> bool:
 
 
 def header() -> FuseInHeader:
-    return FuseInHeader._make(_HEADER.unpack_from(_head))
+    return FuseInHeader._make(HEADER.unpack_from(_head))
 
 
 def unique() -> int:
@@ -133,7 +141,7 @@ def take(opcodes: Collection[int], function: Interceptor) -> None:
 
     def taker(address: int, size: int) -> int:
         request = ctypes.string_at(address, size)
-        return function(FuseInHeader._make(_HEADER.unpack_from(request)), request[ARGUMENTS:])
+        return function(FuseInHeader._make(HEADER.unpack_from(request)), request[ARGUMENTS:])
 
     _taker = _Function(taker)
     _library.tap_take(_taker, sum(1 << opcode for opcode in set(opcodes)))
@@ -144,7 +152,36 @@ def reply(unique: int, payload: bytes = b"", error: int = 0) -> None:
     is gone.
     """
     with contextlib.suppress(FileNotFoundError):
-        os.write(_fd.value, _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), -error, unique) + payload)
+        send(_fd.value, unique, -error, payload)
+
+
+def send(descriptor: int, unique: int, code: int, payload: bytes = b"") -> None:
+    """Sends a reply with the negated errno `code`, or for `unique` 0 a notification. Raises OSError."""
+    if failure := _library.tap_send(descriptor, unique, code, payload, len(payload)):
+        raise OSError(failure, os.strerror(failure))
+
+
+# --- slots: see slots.py ---
+
+
+def share(slots: int, ledger: int) -> None:
+    """Keeps requests in the slots at this address from now on, and marks replies in that ledger."""
+    _library.tap_share(slots, ledger)
+
+
+def repeat(slot: int) -> None:
+    """Has the request in a slot read again, before any new one."""
+    _library.tap_repeat(slot)
+
+
+def stop_reading() -> None:
+    """Leaves all further requests in the kernel, for a successor."""
+    ctypes.c_int.in_dll(_library, "tap_is_deaf").value = 1
+
+
+def stop_replying() -> None:
+    """Drops all further replies, which leaves their requests in the slots, for a successor."""
+    ctypes.c_int.in_dll(_library, "tap_is_mute").value = 1
 
 
 # --- notifications ---
@@ -154,7 +191,13 @@ def drop_pages(inode: int, start: int, end: int) -> None:
     """Drops a file's cached attributes and its pages in [start, end). Dirty mapped pages are first sent as
     WRITEs, and this blocks until those are answered, so call it in a thread.
     """
-    payload = _INVAL_INODE_OUT.pack(inode, start, end - start)
-    header = _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), _NOTIFY_INVAL_INODE, 0)
     with contextlib.suppress(FileNotFoundError):  # the kernel does not know the inode
-        os.write(_fd.value, header + payload)
+        send(_fd.value, 0, _NOTIFY_INVAL_INODE, _INVAL_INODE_OUT.pack(inode, start, end - start))
+
+
+def drop_inodes(inodes: Iterable[int]) -> int:
+    """Drops the attributes and all pages of these inodes, and returns how many the kernel knew. It blocks
+    like `drop_pages`.
+    """
+    numbers = array("Q", inodes)
+    return int(_library.tap_invalidate(_fd.value, *numbers.buffer_info()))

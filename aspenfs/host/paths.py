@@ -33,6 +33,14 @@ class StateDirectory:
         return self.path / "daemon.pid"
 
     @property
+    def keeper_pid(self) -> Path:
+        return self.path / "keeper.pid"
+
+    @property
+    def keeper_socket(self) -> Path:
+        return self.path / "keeper"
+
+    @property
     def log(self) -> Path:
         return self.path / "daemon.log"
 

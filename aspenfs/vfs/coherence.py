@@ -19,6 +19,7 @@ from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from aspenfs.limits import ABSENT_NAMES_MAX
+from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.tree import Tree
 
 OPEN, STRICT, STALE = "open", "strict", "stale"
@@ -139,17 +140,26 @@ class Coherence:
         pause: Callable[[], Awaitable[None]] | None = None,
         *,
         has_network: bool = False,
+        table: Tables = plain_table,
     ) -> None:
         """`pause` sleeps for about as long as one invalidation takes. `has_network` means that other nodes
-        can join this one while it is mounted.
+        can join this one while it is mounted. `table` returns tables of the ledger.
         """
         self.store, self.mode, self._pause = store or SingleNodeReads(), mode, pause
         self.has_network = has_network
         self.kernel: KernelCache = kernel or NoKernel()
-        self.alone = self.store.alone
+        self._facts = facts = table("coherence")
+        # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
+        self.alone = facts["has long timeouts"] = facts.get("has long timeouts") or self.store.alone
+        # With long timeouts: the names whose invalidation may be unfinished, each with its batch; and the
+        # negative entries, if other nodes can join.
+        self._invalidating: dict[tuple[int, bytes], int] = table("invalidating")
+        self._long_absent: dict[tuple[int, bytes], None] = table("absent")
+        self._batch = 0  # the earlier ones are finished with `_batch_mark`
+        self._batch_mark: int | None = None
         # Whether an OPENDIR, or the OPEN of a file that may be written, was answered so that the kernel
         # leaves out OPENDIR (FLUSH) from then on. It does so until the unmount.
-        self.opendir_omitted = self.flush_omitted = False
+        self.opendir_omitted, self.flush_omitted = "opendir omitted" in facts, "flush omitted" in facts
         self._timeouts: dict[Tree, CacheTimeouts] = {}  # as of now
         # Inodes invalidated in this period and the last: a reply that was under way may bring old attributes
         # back into the kernel, so they are dropped once more when the file is opened.
@@ -235,7 +245,7 @@ class Coherence:
 
     def omit_opendir(self) -> None:
         """Records that OPENDIR is about to be answered with ENOSYS, after which the kernel sends no more."""
-        self.opendir_omitted = True
+        self.opendir_omitted = self._facts["opendir omitted"] = True
 
     @property
     def needs_flush(self) -> bool:
@@ -246,7 +256,8 @@ class Coherence:
         """Records that a writable file was opened without FLUSH. From now on each write waits for
         its commit.
         """
-        self.flush_omitted = True
+        if not self.flush_omitted:
+            self.flush_omitted = self._facts["flush omitted"] = True
 
     def may_cache_listings(self) -> bool:
         """Whether the kernel may cache directory listings. Without OPENDIR it validates a listing only by the
@@ -267,6 +278,8 @@ class Coherence:
             return
         if len(now) < ABSENT_NAMES_MAX:
             now.add((parent, name))
+            if self.alone and self.has_network:
+                self._long_absent[parent, name] = None
         elif self.alone:
             # When other nodes join, each entry with a long timeout must be found: `absent_names`.
             if not self._absent_full:
@@ -279,6 +292,8 @@ class Coherence:
         """Forgets the negative entry of a name that this mount has just created. For a single node."""
         for names in filter(None, self._absent):
             names.discard((parent, name))
+        if self._long_absent:
+            self._long_absent.pop((parent, name), None)
 
     def absent_names(self) -> Iterable[tuple[int, bytes]]:
         """Returns (directory, name) of all negative entries that the kernel may cache for longer than a
@@ -305,6 +320,8 @@ class Coherence:
         """
         if child_known is not False or self._may_know_absent(parent, name):
             self.kernel.invalidate_entry(parent, name)
+            if self._facts["has long timeouts"]:
+                self._invalidating[parent, name] = self._batch
         self.inode_changed(parent, self.may_cache_listings() or self.opendir_omitted)
 
     async def wait_invalidated(self, inode: int) -> None:
@@ -364,6 +381,8 @@ class Coherence:
         self._ticks += 1
         if not self.alone or self._ticks > LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S:
             self._absent = set(), self._absent[0]
+            for name in [name for name in self._long_absent if name not in (self._absent[1] or ())]:
+                del self._long_absent[name]
             self._ticks = 0
             self._absent_full = False
             self._timeouts.clear()
@@ -378,6 +397,7 @@ class Coherence:
         self.alone = alone
         if alone:
             self._absent = set(), self._absent[0]  # complete from now on
+            self._facts["has long timeouts"] = True
         self._absent_full = False
         self._timeouts.clear()
         return True
@@ -386,3 +406,29 @@ class Coherence:
         """Invalidates every inode. `known` lists those that the kernel knows."""
         self._invalidated[0].update(known)
         self.kernel.invalidate_all()
+
+    # --- takeover ---
+
+    def long_timeouts_ended(self) -> None:
+        """Records that the names from the time as a single node have been expired."""
+        self._facts["has long timeouts"] = self.alone
+
+    def forget_invalidated_names(self) -> None:
+        """Removes the names from the ledger whose invalidation is finished. Call it often."""
+        while self._invalidating:
+            if self._batch_mark is None:
+                self._batch, self._batch_mark = self._batch + 1, self.kernel.mark()
+            if not self.kernel.is_finished(self._batch_mark):
+                return
+            self._batch_mark = None
+            for name in [name for name, batch in self._invalidating.items() if batch < self._batch]:
+                del self._invalidating[name]
+
+    def invalidate_inherited(self, known: Iterable[int]) -> None:
+        """Invalidates all inodes after a takeover, and the names that the previous daemon did not get to."""
+        # In the other cases the negative entries are not recorded, so any name may be one.
+        self._absent = set(self._long_absent), set() if self.alone and self.has_network else None
+        self._batch = max(self._invalidating.values(), default=0)
+        for name in self._invalidating:
+            self.kernel.invalidate_entry(*name)
+        self.invalidate_all(known)

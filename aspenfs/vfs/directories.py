@@ -15,6 +15,7 @@ from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
 
 HELD_NAMES_A_STEP: Final = 128
+_GENERATIONS_APART: Final = 1031  # of listings, between two daemons; a prime, since their number wraps
 
 
 class Directories:
@@ -32,6 +33,11 @@ class Directories:
         self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
         self._handles: dict[int, OpenFile | None] = {}
         self._last_handle = 0
+
+    def take_over(self, generation: int, first_handle: int) -> None:
+        """Keeps new handles and listings apart from those of the mount's earlier daemons."""
+        self._last_handle = first_handle
+        self.listings.skip_generations(generation * _GENERATIONS_APART)
 
     async def opendir(self, inode: int, caller: Caller | None = None) -> int:
         """Waits for a barrier, so that the listing shows every finished change. Returns a handle, never 0."""

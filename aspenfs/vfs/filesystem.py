@@ -8,6 +8,7 @@ each reply. Inode numbers and lookup counts are in `inodes.py`, listings in `dir
 import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -16,8 +17,10 @@ from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
-from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
+from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import Name, PathTracker
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
@@ -38,6 +41,7 @@ REFUSALS: Final = (
     errors.WouldBlock,
 )
 Result = TypeVar("Result")
+HANDLE_BITS: Final = 44  # the bits of a handle above these count the daemons of the mount
 
 
 class Handle:
@@ -61,14 +65,15 @@ class FileSystem:
         *,
         owners_shown: bool = True,
         page_bytes: int = PAGE_BYTES,
+        ledger: Ledger | None = None,
     ) -> None:
         """Each of `makers` is passed on to `add_tree` at once. `coherence` defaults to that of a single node
         without a kernel. `yield_to_loop` is awaited between the steps of long work, so that other tasks can
         run. `owners_shown` means that the mount reports owners and modes as the trees do. `page_bytes` is the
-        kernel's page size.
+        kernel's page size. `ledger` records the mount for the daemon's successor.
         """
         self.coherence = coherence or Coherence()
-        self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown)
+        self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown, ledger=ledger)
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
@@ -144,7 +149,7 @@ class FileSystem:
 
         After an error the kernel would drop the name and detach all mounts on or below it. Programs that use
         such a mount would go on in the directory under it, which all nodes share. So directories can be
-        traversed without a majority. A file found this way must pass `_confirm` before any other reply. That
+        traversed without a majority. A file found this way must pass `confirm` before any other reply. That
         would fail for processes that have it open, so open files are left out. So are symbolic links, which
         cannot be mounted on.
         """
@@ -162,9 +167,9 @@ class FileSystem:
         self.inodes.remember(inode)
         return inode, UNCACHED, attr
 
-    async def _confirm(self, inode: int) -> None:
-        """Waits for a barrier if the inode was looked up without a majority. Raises NoQuorum if there still
-        is none.
+    async def confirm(self, inode: int) -> None:
+        """Waits for a barrier if the inode was looked up or taken over without a majority. Raises NoQuorum if
+        there still is none.
         """
         if inode in self.inodes.doubtful:
             await self.coherence.barrier()
@@ -220,7 +225,7 @@ class FileSystem:
     async def getattr(self, inode: int, caller: Caller | None = None) -> tuple[CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(inode)
         if self.inodes.doubtful:
-            await self._confirm(inode)
+            await self.confirm(inode)
         if tree.shows_store:
             await self.coherence.strict_barrier(tree, ino)
         attr = await tree.getattr_by(ino, caller)
@@ -341,13 +346,13 @@ class FileSystem:
 
     async def getxattr(self, inode: int, name: bytes) -> bytes:
         tree, ino = self.inodes.locate(inode)
-        await self._confirm(inode)
+        await self.confirm(inode)
         await self.coherence.strict_barrier(tree, ino)
         return await tree.getxattr(ino, name)
 
     async def listxattr(self, inode: int) -> Sequence[bytes]:
         tree, ino = self.inodes.locate(inode)
-        await self._confirm(inode)
+        await self.confirm(inode)
         await self.coherence.strict_barrier(tree, ino)
         return await tree.listxattr(ino)
 
@@ -392,10 +397,12 @@ class FileSystem:
             target.direct_io = True
         self.coherence.drop_old_attributes(inode)
         keeps = target.keep_cache and not self.coherence.kernel.holds_old_pages(inode)
-        fh = self.next_handle
+        fh = target.handle = self.next_handle
         self.next_handle = fh + 1
         self.handles[fh] = Handle(tree, inode, target)
         self.inodes.opened(inode)
+        if self.inodes.ledger is not None:
+            self.inodes.handle_records[fh] = inode, target.direct_io, target.describe()
         return fh, target, keeps
 
     async def create(
@@ -453,13 +460,12 @@ class FileSystem:
         handle = self.handles.pop(fh, None)
         if handle is None:
             return
+        self.inodes.handle_records.pop(fh, None)
         self.inodes.released(handle.inode)
         tree, ino = self.inodes.locate(handle.inode)
         tree.release_locks(ino, handle=fh)  # first: the next request must find the locks free
         await handle.target.release()
-        if handle.inode not in self.inodes.known and handle.inode not in self.inodes.open_counts:
-            tree, ino = self.inodes.locate(handle.inode)
-            tree.forgotten(ino)
+        self.inodes.drop_if_unused(handle.inode)
 
     # --- locks ---
 
@@ -516,6 +522,45 @@ class FileSystem:
         for tree in self.inodes.trees:
             await tree.sync()
 
+    # --- takeover ---
+
+    def take_over(self, generation: int, *, is_behind: bool) -> None:
+        """Restores the inodes and open files of the ledger, as the mount's daemon number `generation`.
+        `is_behind` means that the state may be older than what the previous daemon has shown.
+        """
+        records = self.inodes.handle_records
+        self.next_handle = generation << HANDLE_BITS | 1
+        self.directories.take_over(generation, self.next_handle)
+        for inode, _, _ in records.values():
+            self.inodes.opened(inode)
+        self.inodes.adopt()
+        for fh, (inode, direct_io, description) in list(records.items()):
+            tree, ino = self.inodes.locate(inode)
+            target: OpenFile = LostFile()
+            if description is not None:
+                with suppress(errors.AspenError):
+                    target = tree.reopen(ino, description)
+            target.handle, target.direct_io = fh, direct_io
+            self.handles[fh] = Handle(tree, inode, target)
+            if isinstance(target, LostFile):
+                records[fh] = inode, direct_io, None
+        if is_behind:
+            self.inodes.doubtful.update(self.inodes.open_counts)
+        self.paths.take_over()
+
+    def invalidate_inherited(self) -> None:
+        """Invalidates what may have changed since the previous daemon's last invalidation."""
+        for name in self.inodes.renumbered:
+            self.coherence.kernel.invalidate_entry(ROOT_INODE, name)
+        self.coherence.invalidate_inherited(self.inodes.known)
+
+    def hand_over(self) -> None:
+        """Records what is not recorded at each change. Call it when the store changes no more."""
+        for fh, handle in self.handles.items():
+            self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
+        self.coherence.forget_invalidated_names()
+        self.paths.hand_over()
+
     # --- changes ---
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
@@ -564,6 +609,7 @@ class FileSystem:
         """Checks whether this node is still alone; call it often. Returns True if other nodes have just
         joined: the kernel may then still cache names for an hour (`Directories.names_held`).
         """
+        self.coherence.forget_invalidated_names()
         if not self.coherence.refresh_membership() or self.coherence.alone:
             return False
         self.coherence.invalidate_all(self.inodes.known)

@@ -7,21 +7,26 @@ a tree as its root instead. Number 1 is always the root.
 Lookup counts (fuse(4), FUSE_FORGET): each reply that carries an entry (lookup, mknod, mkdir, symlink, link,
 create, readdirplus) counts the inode up, FORGET counts it down. `Tree.forgotten` is called when the count is
 0 and no handle is open. Open directories are not counted: the kernel does not forget them.
+
+With a ledger, the counts and the meaning of each number are recorded there for the daemon's successor.
 """
 
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import CacheTimeouts, Coherence
+from aspenfs.vfs.ledger import HANDLES, Ledger, Tables, plain_table
+from aspenfs.vfs.lost import LostTree
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import Attr, Tree, Usage
+from aspenfs.vfs.tree import Attr, OpenFile, Tree, Usage
 
 ROOT_INODE: Final = 1
 INO_BITS: Final = 48
 INO_MASK: Final = (1 << INO_BITS) - 1
 KNOWN_KEPT: Final = 1 << 16  # inodes for which the table's memory is kept, whatever the kernel forgets
+_RESERVED_INOS: Final = 1024  # by one record of the ledger
 
 
 class RootTree(Tree):
@@ -55,8 +60,8 @@ class RootTree(Tree):
 class _TreeMount(Mount):
     """The `Mount` given to one tree. `base` holds the upper bits of that tree's inode numbers."""
 
-    def __init__(self, inodes: "MountInodes", base: int) -> None:
-        self._inodes, self._coherence, self._base = inodes, inodes.coherence, base
+    def __init__(self, inodes: "MountInodes") -> None:
+        self._inodes, self._coherence, self.base = inodes, inodes.coherence, 0
         self.owners_shown = inodes.owners_shown
 
     @property
@@ -64,11 +69,11 @@ class _TreeMount(Mount):
         return not self._coherence.flush_omitted
 
     def inode_of(self, ino: int) -> int:
-        inode = self._base | ino
+        inode = self.base | ino
         return ROOT_INODE if inode == self._inodes.root_number else inode
 
     def knows(self, ino: int) -> bool:
-        return self._base | ino in self._inodes.known
+        return self.base | ino in self._inodes.known
 
     def invalidate_data(self, ino: int) -> None:
         self._coherence.inode_changed(self.inode_of(ino), True)
@@ -85,6 +90,20 @@ class _TreeMount(Mount):
     async def write_back(self, ino: int, start: int, end: int) -> None:
         await self._coherence.kernel.write_back(self.inode_of(ino), start, end)
 
+    def table(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
+        return self._inodes.table(name, decode)
+
+    def inherited_handles(self) -> Mapping[int, int]:
+        inodes = ((fh, record[0]) for fh, record in self._inodes.handle_records.items())
+        return {fh: inode & INO_MASK for fh, inode in inodes if inode & ~INO_MASK == self.base}
+
+    def inode_changed(self, ino: int) -> None:
+        self._inodes.describe_again(self.base | ino)
+
+    def file_changed(self, file: OpenFile) -> None:
+        if (record := self._inodes.handle_records.get(file.handle)) is not None:
+            self._inodes.handle_records[file.handle] = (*record[:2], file.describe())
+
     async def barrier(self) -> None:
         await self._coherence.barrier()
 
@@ -97,9 +116,20 @@ class MountInodes:
     those of `FileSystem`.
     """
 
-    def __init__(self, now_ns: int, coherence: Coherence, *, owners_shown: bool) -> None:
-        self.coherence, self.owners_shown = coherence, owners_shown
-        self.known: dict[int, int] = {}  # inode number -> lookup count
+    def __init__(
+        self, now_ns: int, coherence: Coherence, *, owners_shown: bool, ledger: Ledger | None = None
+    ) -> None:
+        self.coherence, self.owners_shown, self.ledger = coherence, owners_shown, ledger
+        self.table: Tables = plain_table if ledger is None else ledger.table
+        self.known: dict[int, int] = {} if ledger is None else ledger.known  # inode number -> lookup count
+        # By handle: the inode, whether it uses direct I/O, and `OpenFile.describe`.
+        self.handle_records: dict[int, tuple[int, bool, Any]] = self.table(HANDLES)
+        self._described: dict[int, Any] = self.table("inodes")  # `Tree.describe`, by the inode's full number
+        self._tree_numbers: dict[str, int] = self.table("trees")  # by name
+        self._last_inos: dict[int, int] = self.table("last inos")  # by tree number: no inode is above it
+        self._describing: set[int] = set()  # the numbers of the trees that describe their inodes
+        self._facts = self.table("mount")
+        self.renumbered: list[bytes] = []  # the trees that had other numbers under the previous daemon
         self._most_known = 0  # the largest size of `known` since it was last copied
         self.doubtful: set[int] = set()  # files that were looked up without a majority
         self.open_counts: dict[int, int] = {}
@@ -108,20 +138,36 @@ class MountInodes:
         self.trees: list[Tree] = [self.root_tree]
         self.root: tuple[Tree, int] = (self.root_tree, ROOT_INODE)
         self.numbers = {id(self.root_tree): 0}
+        lost = [LostTree()] * max(self._tree_numbers.values(), default=0)
+        self._by_number: list[Tree] = [self.root_tree, *lost]
 
     def add_tree(self, make: Callable[[Mount], Tree]) -> Tree:
-        """Builds a tree with the next range of inode numbers, and lists it in the root directory."""
-        base = len(self.trees) << INO_BITS
-        tree = make(_TreeMount(self, base))
+        """Builds a tree and lists it in the root directory. It gets the range of inode numbers that it had
+        under the previous daemon if it keeps its numbers, and otherwise the next range.
+        """
+        mount = _TreeMount(self)
+        tree = make(mount)
+        number = self._tree_numbers.get(tree.name)
+        if number is not None and tree.keeps_numbers:
+            self._by_number[number] = tree
+        else:
+            if number is not None:
+                self.renumbered.append(tree.name.encode())
+            number = self._tree_numbers[tree.name] = len(self._by_number)
+            self._by_number.append(tree)
+        if self.ledger is not None and type(tree).describe is not Tree.describe:
+            self._describing.add(number)
         self.root_tree.add(tree)
         self.trees.append(tree)
-        self.numbers[id(tree)] = base
+        self.numbers[id(tree)] = mount.base = number << INO_BITS
         return tree
 
     async def use_subtree(self, path: bytes) -> None:
         """Makes the directory at `path`, relative to the whole mount's root, the root. Raises NotFound or
-        NotADirectory.
+        NotADirectory. A successor keeps the directory that is mounted, whatever its path is by now.
         """
+        if self.root_number != ROOT_INODE:
+            return
         parts = [part for part in path.split(b"/") if part]
         tree, ino = self.root
         shown = path.decode(errors="replace")
@@ -135,7 +181,9 @@ class MountInodes:
             if not stat.S_ISDIR(attr.mode):
                 raise errors.NotADirectory(f"the subtree {shown} is not a directory")
         self.root = (tree, ino)
-        self.root_number = self.numbers[id(tree)] | ino
+        self.root_number = self._facts["root"] = self.numbers[id(tree)] | ino
+        if self.root_number >> INO_BITS in self._describing:
+            self._describe(self.root_number)
 
     async def walk(self, tree: Tree, ino: int, name: bytes) -> tuple[Tree, Attr]:
         """Looks up one name, which in the root directory leads into another tree. Leaves the lookup count
@@ -152,7 +200,7 @@ class MountInodes:
         """Returns the tree of a kernel inode number, and the inode's number within that tree."""
         if inode == ROOT_INODE:
             return self.root
-        return self.trees[inode >> INO_BITS], inode & INO_MASK
+        return self._by_number[inode >> INO_BITS], inode & INO_MASK
 
     def inode_of(self, tree: Tree, ino: int) -> int:
         inode = self.numbers[id(tree)] | ino
@@ -172,21 +220,37 @@ class MountInodes:
     def remember(self, inode: int) -> None:
         """Increments an inode's lookup count. Call it for each reply that carries its entry."""
         known = self.known
-        known[inode] = known.get(inode, 0) + 1
+        known[inode] = count = known.get(inode, 0) + 1
+        if self.ledger is not None:
+            self.ledger.looked_up(inode)
+            if count == 1 and inode >> INO_BITS in self._describing:
+                self._describe(inode)
 
     def forget(self, inode: int, count: int) -> None:
         left = self.known.get(inode, 0) - count
         if left > 0:
             self.known[inode] = left
+        else:
+            self._most_known = max(self._most_known, len(self.known))
+            self.known.pop(inode, None)
+        if self.ledger is not None:
+            self.ledger.forgot(inode, count)
+        if left > 0:
             return
-        self._most_known = max(self._most_known, len(self.known))
-        self.known.pop(inode, None)
         self.doubtful.discard(inode)
         self.coherence.forgotten(inode)
         if self._most_known > KNOWN_KEPT and len(self.known) < self._most_known >> 2:
             self.known = dict(self.known)  # a dict gives no memory back by itself
             self._most_known = len(self.known)
-        if inode not in self.open_counts:
+            if self.ledger is not None:
+                self.ledger.known = self.known
+        self.drop_if_unused(inode)
+
+    def drop_if_unused(self, inode: int) -> None:
+        """Calls `Tree.forgotten` if the kernel has forgotten the inode and no handle is open."""
+        if inode not in self.known and inode not in self.open_counts:
+            if inode in self._described:
+                del self._described[inode]
             tree, ino = self.locate(inode)
             tree.forgotten(ino)
 
@@ -199,3 +263,33 @@ class MountInodes:
             self.open_counts[inode] = left
         else:
             del self.open_counts[inode]
+
+    # --- takeover ---
+
+    def _describe(self, inode: int) -> None:
+        number, ino = inode >> INO_BITS, inode & INO_MASK
+        if ino > self._last_inos.get(number, 0):
+            self._last_inos[number] = ino + _RESERVED_INOS
+        self._described[inode] = self._by_number[number].describe(ino)
+
+    def describe_again(self, inode: int) -> None:
+        """Records the description of an inode, given by its full number, if the kernel has it."""
+        if inode in self._described:
+            self._describe(inode)
+
+    def adopt(self) -> None:
+        """Gives each tree the inodes that the previous daemon has described. Call it when `open_counts` has
+        the inherited handles.
+        """
+        root = self._facts.get("root", ROOT_INODE)
+        described: dict[int, dict[int, Any]] = {}
+        for inode, description in list(self._described.items()):
+            if inode not in self.known and inode not in self.open_counts and inode != root:
+                del self._described[inode]  # its reply was never sent
+            elif description is not None:
+                described.setdefault(inode >> INO_BITS, {})[inode & INO_MASK] = description
+        for tree in self.trees[1:]:
+            number = self.numbers[id(tree)] >> INO_BITS
+            tree.adopt(described.get(number, {}), self._last_inos.get(number, 0))
+        if root != ROOT_INODE and self._by_number[root >> INO_BITS] in self.trees:
+            self.root, self.root_number = (self._by_number[root >> INO_BITS], root & INO_MASK), root

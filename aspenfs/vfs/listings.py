@@ -199,6 +199,9 @@ class Listings:
         if known is not None:
             known.mixed = True
 
+    def skip_generations(self, count: int) -> None:
+        self._generations += count
+
     def _begin(self, known: _Directory, version: int | None) -> None:
         self._generations += 1
         known.begin(self._generations, version)

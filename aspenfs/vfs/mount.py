@@ -4,6 +4,11 @@
 inode numbers are the tree's own.
 """
 
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from aspenfs.vfs.tree import OpenFile
+
 
 class Mount:
     """A tree's access to its mount. The defaults describe an unmounted tree on a single node."""
@@ -38,6 +43,22 @@ class Mount:
 
     async def write_back(self, ino: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that programs have changed through mappings were written."""
+
+    def table(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
+        """Returns a dictionary that the daemon's successor inherits (`ledger.Tables`). Begin its name with
+        that of the tree.
+        """
+        return {}
+
+    def inherited_handles(self) -> Mapping[int, int]:
+        """Returns the inode of each handle that is open in this tree. For `Tree.adopt`."""
+        return {}
+
+    def inode_changed(self, ino: int) -> None:
+        """Records `Tree.describe` of an inode again. Call it when the result changes, as by a rename."""
+
+    def file_changed(self, file: OpenFile) -> None:
+        """Records `OpenFile.describe` again. Call it when the result changes, before the reply."""
 
     async def barrier(self) -> None:
         """Waits until reads on this node show everything committed anywhere before the call. May raise

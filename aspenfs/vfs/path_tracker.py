@@ -10,7 +10,8 @@ The rule, its races and its limits are in docs/dev/design/coherence.md, "Calls b
 """
 
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
@@ -48,6 +49,10 @@ class _Thread:
     refused_at: int | None = None  # if it is repeating a call: the number of the last change before that
     renewed: dict[Name, int] = field(default_factory=dict)  # what it has looked up since; 0: absent
     absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
+
+
+def _cached(period: _Names) -> Iterator[tuple[Name, int]]:
+    return ((name, period.inodes[name]) for name in period.cached)
 
 
 class PathTracker:
@@ -185,6 +190,28 @@ class PathTracker:
             self._period_began = now
         if now >= self._inherited_until:
             del self._periods[2:]
+
+    def hand_over(self) -> None:
+        """Leaves the cached and the outdated names to the daemon's successor, whose pause may be shorter than
+        their timeout. Each has its inode, and whether it is one of `keep_inherited`.
+        """
+        names = {name: (inode, False) for period in self._periods[1::-1] for name, inode in _cached(period)}
+        names |= {name: (inode, True) for period in self._periods[2:] for name, inode in _cached(period)}
+        names |= {step[:2]: (step[2], False) for step in self._outdated}
+        self._inodes.table("paths")["names"] = names
+
+    def take_over(self) -> None:
+        """Tracks the names that the previous daemon has left, and finds those that have changed since."""
+        names = self._inodes.table("paths").pop("names", {})
+        if any(is_long for _, is_long in names.values()):
+            self.keep_inherited()
+        for name, (inode, _) in names.items():
+            tree, parent = self._inodes.locate(name[0])
+            self._record(name, inode).cached.add(name)
+            with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair
+                if not tree.entry_is(parent, name[1], self._inodes.locate(inode)[1]):
+                    self._coherence.kernel.invalidate_entry(*name)
+                    self.changed(name)
 
     # --- calls ---
 

@@ -10,7 +10,7 @@ network must not suspend: the fast path of the daemon depends on it.
 """
 
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -136,6 +136,15 @@ class OpenFile:
     needs_flush = False  # call `flush` at each close(2), even on a node alone
     is_local = False  # without locks, and no write waits for other nodes: close(2) needs no `flush`
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
+    handle = 0  # the kernel's number for it; the mount sets it
+
+    def describe(self) -> Any:
+        """Returns what `Tree.reopen` needs to go on with this open file in the daemon's successor, as a value
+        for the ledger. None means that it cannot, and each call then gives EIO.
+
+        It is called at the open, at a handover, and by `Mount.file_changed`.
+        """
+        return None
 
     async def prepare_read(self) -> bool:
         """Fetches the available data of a streaming (`endless`) file, which may put a message in flight.
@@ -233,6 +242,9 @@ class Tree:
     read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
     checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
     writable = False
+    # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.
+    # Otherwise the successor answers ESTALE for all the tree's old numbers.
+    keeps_numbers = False
     # For how long the kernel may keep answers on a node alone, in seconds. With other nodes it is a second at
     # most.
     entry_timeout_s: float = 1.0
@@ -464,6 +476,30 @@ class Tree:
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         raise errors.NotSupported("this tree has no extended attributes")
+
+    # --- takeover: docs/dev/design/takeover.md ---
+
+    def describe(self, ino: int) -> Any:
+        """Returns what an inode stands for, as a value for the ledger; None if a successor cannot show it.
+        Only a tree that numbers its inodes in memory overrides it.
+
+        It is called when the kernel first gets the inode, and by `Mount.inode_changed`.
+        """
+        return None
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        """Takes over from the previous daemon, before any request. `described` has what `describe` returned
+        for the inodes that the kernel still has. New numbers must be above `last_ino`, and old ones that are
+        not adopted must give Stale.
+
+        The store may have changed since the descriptions were made, without any call of `on_change`.
+        """
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        """Returns the open file for a description by `OpenFile.describe`, after `adopt`. It changes nothing:
+        O_TRUNC has had its effect. After any AspenError, calls on the file give EIO.
+        """
+        raise errors.NotSupported("this tree reopens no files")
 
     # --- lifecycle ---
 

@@ -288,7 +288,7 @@ def test_an_interrupted_mount_stops_its_daemon(tmp_path: Path, monkeypatch: pyte
     waiting = Mock(side_effect=KeyboardInterrupt)
     monkeypatch.setattr(readiness, "await_report", waiting)
     monkeypatch.setattr(mount, "_daemon_command", lambda: ["/bin/sleep", "100"])
-    monkeypatch.setattr(mount, "_daemon_environment", lambda _: {})
+    monkeypatch.setattr(mount, "_launch", lambda _: (mount._daemon_command(), {}))
     with pytest.raises(Exception, match="the daemon was stopped"):
         mount._start_daemon(Mock(), StateDirectory(tmp_path))
     with open(waiting.call_args.args[0], "rb", buffering=0) as report:

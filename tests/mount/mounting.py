@@ -17,7 +17,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.fuse import mounts
+from aspenfs.host.paths import StateDirectory
 from tests.mount.forking import forked
 
 DYING_S = 5.0  # for a killed daemon to end by itself
@@ -104,10 +106,31 @@ class Mount:
         self.pid = 0
 
     def kill(self) -> None:
-        """SIGKILL; the mount stays behind, dead."""
+        """SIGKILL for keeper and daemon, as on a lost host; the mount stays behind, dead."""
+        had_keeper = kill_keeper(self.state)
+        if had_keeper and self.pid:
+            self.pid = read_pid(self.state / "daemon.pid") or self.pid  # it may be a successor
         if self.pid and alive(self.pid):
-            os.kill(self.pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
             assert self.has_ended()
+
+    def restart(self, *arguments: str) -> None:
+        """`aspen restart`."""
+        self.aspen("restart", *arguments)
+        self.pid = read_pid(self.state / "daemon.pid")
+
+    def crash(self) -> None:
+        """SIGKILL for the daemon alone; returns when its successor is ready."""
+        os.kill(self.pid, signal.SIGKILL)
+        self.await_successor()
+
+    def await_successor(self) -> None:
+        assert wait_for(lambda: read_pid(self.state / "daemon.pid") != self.pid, 60), self.new_log()
+        kept = KeptMount.find(StateDirectory(self.state))
+        assert kept is not None, self.new_log()
+        assert kept.wait(), self.new_log()
+        self.pid = read_pid(self.state / "daemon.pid")
 
     def has_ended(self) -> bool:
         """Waits for the end of a daemon that was killed. One of its threads may be about to invalidate a name
@@ -180,6 +203,25 @@ class Mount:
         )
         assert not check or done.returncode == 0, done.stderr.decode()
         return done.stdout
+
+
+def read_pid(path: Path) -> int:
+    """The number in a pid file; 0 if there is none."""
+    with suppress(OSError, ValueError):
+        return int(path.read_text())
+    return 0
+
+
+def kill_keeper(state: Path) -> bool:
+    """SIGKILL for the keeper of a state directory, so that no successor follows its daemon. Returns whether
+    there was one."""
+    pid = read_pid(state / "keeper.pid")
+    with suppress(OSError):
+        if pid and os.fsencode(state) in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
+            os.kill(pid, signal.SIGKILL)
+            assert wait_for(lambda: not alive(pid), 10)
+            return True
+    return False
 
 
 def alive(pid: int) -> bool:

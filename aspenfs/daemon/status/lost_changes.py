@@ -7,7 +7,7 @@ programs receive come from `features/files/tree/write_barrier.py`.
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,11 +15,13 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.changed_paths import paths_of
 from aspenfs.features.files.core.volume import Tasks, Volume
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.display import loss_text, utc
 from aspenfs.kv.speculative.writes import EpochEnd
+from aspenfs.kv.types import Event
 from aspenfs.limits import LOSSES_MAX, LOST_PATHS_MAX
 
 log = logging.getLogger(__name__)
@@ -27,6 +29,7 @@ log = logging.getLogger(__name__)
 # file in the state directory; exists until a nowsync mount has committed everything
 _MARKER: Final = "nowsync"
 _UNCLEAN: Final = "the last mount had the option nowsync, and ended before it could commit everything"
+_CRASHED: Final = "the previous daemon ended before it saw the last changes of these files committed"
 _PROBLEM: Final = ClusterProblem(
     "changes in files/ were lost after they had returned (mount option nowsync)",
     "`aspen status` on that host lists the paths: repeat the work; `aspen sync` then fails once and ends "
@@ -47,10 +50,14 @@ class LostChanges:
         volume.delegations.on_loss.append(self._on_loss)
 
     def begin(self) -> None:
-        """Reports a previous `nowsync` mount that ended uncleanly, and updates the marker file. Call before
-        mounting.
+        """Reports a previous daemon that ended with uncommitted changes, and updates the marker file. Call it
+        before the trees begin or take over.
         """
-        if self._marker.exists() and not self._volume.store.alone:
+        if inos := list(self._volume.uncommitted):
+            self._unreported += self._nowsync
+            events = [Event(layout.inode_key(ino), None, None) for ino in inos]
+            self._tasks.spawn(partial(self._find_paths, self._add(None, _CRASHED), events))
+        elif self._marker.exists() and not self._volume.store.alone:
             self._add(None, _UNCLEAN)
         try:
             if self._nowsync:
@@ -98,10 +105,10 @@ class LostChanges:
     def _on_loss(self, loss: EpochEnd) -> None:
         if self._nowsync:
             self._unreported += loss.count
-        self._tasks.spawn(partial(self._find_paths, self._add(loss.count, str(loss.error)), loss))
+        self._tasks.spawn(partial(self._find_paths, self._add(loss.count, str(loss.error)), loss.events))
 
-    async def _find_paths(self, row: dict[str, Any], loss: EpochEnd) -> None:
+    async def _find_paths(self, row: dict[str, Any], events: Sequence[Event]) -> None:
         with suppress(errors.Diverged, errors.Corrupt):  # a damaged state has no names; the count is reported
-            paths = await paths_of(self._volume, loss.events, LOST_PATHS_MAX)
+            paths = await paths_of(self._volume, events, LOST_PATHS_MAX)
             row["paths"] = [repr(os.fsdecode(b"files/" + path))[1:-1] for path in paths]  # printable
             log.warning("changes were lost: paths=%s", row["paths"])

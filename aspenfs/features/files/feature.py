@@ -59,6 +59,12 @@ async def _end(resources: Resources, tree: FilesTree) -> None:
     await maintenance.end(resources, tree)
 
 
+async def _hand_over(resources: Resources, tree: FilesTree) -> None:
+    from aspenfs.features.files.service import maintenance
+
+    await maintenance.hand_over(resources, tree)
+
+
 def _events(resources: Resources, tree: FilesTree) -> EventDecoder:
     from aspenfs.features.files.service.events import decoder
 
@@ -79,5 +85,6 @@ FEATURE: Final = Feature(
     begin=_begin,
     run=_run,
     end=_end,
+    hand_over=_hand_over,
     figures=lambda tree: tree.volume.delegations.figures(),
 )

@@ -10,7 +10,7 @@ import os
 import sys
 
 path, module, *arguments = sys.argv[1:]
-ready = [int(os.environ["ASPEN_READY_FD"])] if "ASPEN_READY_FD" in os.environ else []
+ready = [int(os.environ[name]) for name in ("ASPEN_READY_FD", "ASPEN_KEEPER_FD") if name in os.environ]
 namespaces = [os.open(f"/proc/self/ns/{name}", os.O_RDONLY) for name in ("net", "mnt", "uts")]
 descriptors = b"".join(one.to_bytes(4, sys.byteorder) for one in (*namespaces, 0, 1, 2, *ready))
 request = marshal.dumps((module, arguments, dict(os.environ), os.getcwd(), os.umask(0)))

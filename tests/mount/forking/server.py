@@ -58,7 +58,9 @@ def adopt(connection: socket.socket) -> str:
         os.dup2(descriptor, number)
         os.close(descriptor)
     for descriptor in descriptors[3:]:
-        os.environ["ASPEN_READY_FD"] = str(descriptor)
+        os.environ["ASPEN_KEEPER_FD" if "ASPEN_KEEPER_FD" in environment else "ASPEN_READY_FD"] = str(
+            descriptor
+        )
     sys.stdin = open(0, closefd=False)  # noqa: SIM115 – for the life of the process
     sys.argv = [module, *arguments]
     return module

@@ -147,9 +147,28 @@ class Orphans:
         """Schedules the previous daemon's orphans for deletion when a single node starts, and returns their
         number. In a cluster `_adopt_abandoned` finds them instead.
         """
-        found = list(self._rows()) if self.store.alone else []
-        self.to_delete.update(dict.fromkeys(ino for ino, _ in found))
+        found = [ino for ino, _ in self._rows() if ino not in self.openable] if self.store.alone else []
+        self.to_delete.update(dict.fromkeys(found))
         return len(found)
+
+    def take_over(self, is_open: Callable[[int], bool]) -> None:
+        """Goes on with the session and the orphans of the previous daemon. `is_open` tests its handles."""
+        self.session.take_over()
+        found = {ino: row.create_revision for ino, row in self._rows()}
+        row = self.store.get(self.session.key)
+        if row is not None and self.session.created:
+            self._decided = self._acknowledged = int.from_bytes(row.value[:8], "little", signed=True)
+            holds = set(self.session.held())
+            self.held, self._letting_go = holds & found.keys(), holds - found.keys()
+        if self.store.alone:
+            self.openable = {ino: at for ino, at in found.items() if is_open(ino) or self.is_known(ino)}
+            self._letting_go |= self.held - self.openable.keys()
+            self.held &= self.openable.keys()
+        else:
+            seen = self._decided
+            self.openable = {
+                ino: at for ino, at in found.items() if at > seen or ino in self.held or is_open(ino)
+            }
 
     def state_replaced(self) -> None:
         """Reads the orphans again after the state was replaced as a whole."""

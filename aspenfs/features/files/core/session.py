@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.files.core.layout import (
+    HOLD_PREFIX,
     I64,
     ORPHAN_LIVE,
     SESSION_PREFIX,
@@ -34,7 +35,7 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS, SESSION_TTL_MS
+from aspenfs.limits import HANDOVER_TTL_MS, LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS, SESSION_TTL_MS
 
 HOLDS_A_STEP: Final = 96  # hold rows that one transaction puts or takes away, a compare and an operation each
 _NS_PER_MS: Final = 1_000_000
@@ -58,6 +59,8 @@ class MountSession:
         self.created = 0
         self.lease = self._ttl_ms = 0
         self._kept_alive_ns = 0
+        self._record = volume.table("files.session")
+        self._must_move = False  # its rows may be on different leases
 
     @property
     def key(self) -> bytes:
@@ -67,6 +70,28 @@ class MountSession:
     def is_ours(self) -> Compare:
         """A compare that this session's row still exists, and with it every row on its lease."""
         return compare_create_revision(self.key, EQUAL, self.created)
+
+    def take_over(self) -> None:
+        """Goes on with the session of the previous daemon, if it still exists."""
+        created, self.lease, self._ttl_ms = self._record.get("session", (0, 0, 0))
+        row = self.store.get(self.key)
+        if row is not None and row.create_revision == created:
+            self.created, self._must_move = created, row.lease != self.lease or not self.store.alone
+
+    async def hand_over(self) -> None:
+        """Moves the session to a lease that outlasts the pause."""
+        if self.created and not self.store.alone:
+            await self._move(HANDOVER_TTL_MS)
+
+    def held(self) -> list[int]:
+        """Returns the orphans for which this node has hold rows."""
+        rows = self.store.scan(HOLD_PREFIX, prefix_end(HOLD_PREFIX))
+        inos = ((key, int.from_bytes(key[3:11], "big")) for key, _ in rows)
+        return [ino for key, ino in inos if key == hold_key(ino, self.store.node_id)]
+
+    def _began(self, created: int, lease: int, ttl_ms: int, now_ns: int) -> None:
+        self.created, self.lease, self._ttl_ms = self._record["session"] = created, lease, ttl_ms
+        self._kept_alive_ns, self._must_move = now_ns, False
 
     def on_change(self, event: Event) -> None:
         """Marks the session as ended if the event deletes its row, as happens when its lease expires."""
@@ -81,9 +106,9 @@ class MountSession:
         """
         if not self.created:
             return await self._open(in_use)
-        if self._ttl_ms != SESSION_TTL_MS:
-            if not self.store.alone:
-                await self._shorten()
+        if self._must_move or self._ttl_ms != SESSION_TTL_MS:
+            if self._must_move or not self.store.alone:
+                await self._move(SESSION_TTL_MS)
         elif self.volume.monotonic_ns() - self._kept_alive_ns >= SESSION_KEEPALIVE_MS * _NS_PER_MS:
             # A node that cannot follow the log, because its disk is full, acknowledges nothing either. Its
             # session must end, or no node would ever get the space of a deleted file back.
@@ -118,8 +143,7 @@ class MountSession:
             operations += self.holds(held, lease)
             result = await self.volume.txn(compares, operations)
             if result.succeeded:
-                self.created, self.lease, self._ttl_ms = result.revision, lease, ttl_ms
-                self._kept_alive_ns = now
+                self._began(result.revision, lease, ttl_ms, now)
                 return held
             await self.store.barrier()
 
@@ -131,18 +155,22 @@ class MountSession:
         """Returns the operations that write hold rows for these orphans, attached to `lease`."""
         return [put(hold_key(ino, self.store.node_id), b"", lease) for ino in inos]
 
-    async def _shorten(self) -> None:
-        """Moves the session's row to a short lease after other nodes have joined. No other row is on the long
-        lease, because a single node writes no hold rows.
+    async def _move(self, ttl_ms: int) -> None:
+        """Moves the session's row and its hold rows to a new lease: after other nodes have joined, and before
+        and after a takeover.
         """
-        row = self.store.get(self.key)
+        row, created = self.store.get(self.key), self.created
         now = self.volume.monotonic_ns()
-        lease = await self.store.lease_grant(SESSION_TTL_MS)
-        value = I64(0) if row is None else row.value
-        if not (await self.volume.txn([self.is_ours], [put(self.key, value, lease)])).succeeded:
-            self.created = 0
-            return
-        earlier, self.lease, self._ttl_ms, self._kept_alive_ns = self.lease, lease, SESSION_TTL_MS, now
+        self._must_move = True  # until all rows have arrived
+        lease = await self.store.lease_grant(ttl_ms)
+        puts = [put(self.key, I64(0) if row is None else row.value, lease), *self.holds(self.held(), lease)]
+        for at in range(0, len(puts), HOLDS_A_STEP):
+            if not (await self.volume.txn([self.is_ours], puts[at : at + HOLDS_A_STEP])).succeeded:
+                self.created = 0
+                return
+        earlier = self.lease
+        if self.created:
+            self._began(created, lease, ttl_ms, now)
         await self._revoke(earlier)
 
     async def close(self) -> None:
@@ -177,7 +205,7 @@ class MountSession:
         for key, row in self._rows():
             if not self.volume.is_member(_host(key)):
                 await self._revoke(row.lease)
-            elif ttls_ms.get(row.lease, 0) > SESSION_TTL_MS:
+            elif ttls_ms.get(row.lease, 0) > HANDOVER_TTL_MS:
                 lease = await self.store.lease_grant(SESSION_TTL_MS)
                 same = compare_mod_revision(key, EQUAL, row.mod_revision)
                 await self.volume.txn([same], [put(key, row.value, lease)])

@@ -33,6 +33,7 @@ from aspenfs.kv.types import (
     put,
 )
 from aspenfs.seams import Clock, PeerRequests
+from aspenfs.vfs.ledger import Tables, plain_table
 
 # The session under which this node had locks on a file when a call began; None if it had none. The call takes
 # it before its first await, because `Volume.fences` loses the entry once the node finds its locks lost.
@@ -57,11 +58,15 @@ class Volume:
         yield_to_loop: Callable[[], Awaitable[None]] = no_pause,
         peers: PeerRequests | None = None,
         nowsync: bool = False,
+        table: Tables = plain_table,
     ) -> None:
         """`is_member` tests cluster membership in the locally applied state. `yield_to_loop` is awaited
         between the steps of long work, so that other tasks can run. For `peers` and `nowsync` see
-        `Delegations`.
+        `Delegations`. `table` returns the tables that the daemon's successor inherits.
         """
+        self.table = table
+        # The inodes with a change that has returned and may not be committed yet.
+        self.uncommitted: dict[int, None] = table("files.uncommitted")
         self.store, self.chunks = store, chunks
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
         self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop

@@ -20,7 +20,7 @@ from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
 
 log = logging.getLogger(__name__)
 
-PUBLISH_S: Final = 0.1  # locks that were taken while the node was alone
+PUBLISH_S: Final = 0.1  # locks that were taken while the node was alone, and commits for the ledger
 ROUND_S: Final = 0.5  # of orphans and of delegations
 REAP_S: Final = 0.5
 REAP_AGAIN_S: Final = 0.05  # while there are orphans to end
@@ -71,6 +71,8 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
         for work in (tree.trash.expire, tree.quotas.maintain):
             nursery.start_soon(repeat, CARE_S, partial(_on_maintenance_node, tree, work))
+        period_s = PUBLISH_S if resources.has_network else ROUND_S
+        nursery.start_soon(repeat, period_s, partial(_update_ledger, tree))
         if resources.has_network:
             nursery.start_soon(repeat, PUBLISH_S, partial(_publish, tree))
 
@@ -88,6 +90,10 @@ async def _on_maintenance_node(tree: FilesTree, work: Callable[[], Awaitable[Non
         await work()
 
 
+async def _update_ledger(tree: FilesTree) -> None:
+    tree.gate.update_ledger()
+
+
 async def _publish(tree: FilesTree) -> None:
     if not tree.store.alone:
         await tree.locks.publish()
@@ -99,12 +105,19 @@ async def end(resources: Resources, tree: FilesTree) -> None:
     """
     orphans = tree.orphans
     orphans.unmounted()
-    for work in (
-        tree.gate.sync,
-        tree.volume.delegations.end,
-        *(tree.locks.end, orphans.session.close),
-        partial(_reap_all, tree),
-    ):
+    await _finish(tree, tree.locks.end, orphans.session.close, partial(_reap_all, tree))
+
+
+async def hand_over(resources: Resources, tree: FilesTree) -> None:
+    """Commits all writes and gives up this node's delegations, like `end`. Its session, and with it its locks
+    and orphans, stay for the successor.
+    """
+    await _finish(tree, tree.orphans.session.hand_over)
+    tree.gate.update_ledger()
+
+
+async def _finish(tree: FilesTree, *steps: Callable[[], Awaitable[None]]) -> None:
+    for work in (tree.gate.sync, tree.volume.delegations.end, *steps):
         with trio.move_on_after(STEP_MAX_S):
             try:
                 await work()

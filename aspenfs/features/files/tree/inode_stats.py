@@ -37,7 +37,8 @@ class InodeStats:
     def __init__(self, volume: Volume, attributes: AttributeOperations, *, keep_atime: bool) -> None:
         self.volume, self.store, self.attributes = volume, volume.store, attributes
         self.keep_atime = keep_atime
-        self.deleted: dict[int, Attr] = {}  # inodes without a row that the kernel has not forgotten yet
+        # Inodes without a row that the kernel has not forgotten yet.
+        self.deleted: dict[int, Attr] = volume.table("files.deleted", Attr._make)
         self.atimes: dict[int, int] = {}  # access times that are not written yet
 
     def current(self, ino: int) -> Attr:

@@ -6,7 +6,7 @@ What a call waits for is in `write_barrier.py`; names and attributes are in `tre
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
@@ -46,6 +46,15 @@ def closes_later(flags: int) -> bool:
     FLUSH.
     """
     return bool(flags & os.O_ACCMODE) and not flags & (os.O_EXCL | os.O_DSYNC)
+
+
+class _Opener(NamedTuple):
+    """The `Caller` of a handle that was taken over."""
+
+    uid: int
+    gid: int = 0
+    pid: int = 0
+    umask: int = 0
 
 
 class OpenFiles:
@@ -121,6 +130,15 @@ class OpenFiles:
             self.writers[writer] = self.writers.get(writer, 0) + 1
         return handle
 
+    def reopen(self, ino: int, description: Any) -> "OpenInode":
+        """Returns a handle for what `OpenInode.describe` returned in the previous daemon."""
+        flags, unprivileged, errors_seen, times_lost, is_unnamed = description
+        handle = self.new_handle(ino, flags, _Opener(int(unprivileged)))
+        handle.errors_seen, handle.times_lost = errors_seen, times_lost
+        if is_unnamed and self.store.get(layout.orphan_key(ino)) is not None:
+            self.unnamed.add(ino)
+        return handle
+
     def closed(self, handle: "OpenInode") -> None:
         """Records a close(2) on the handle. Its opener no longer counts as a writer, since a later error may
         not reach it.
@@ -181,6 +199,7 @@ class OpenInode(ErrorReportingFile):
         "direct_io",
         "files",
         "flags",
+        "handle",
         "is_member",
         "needs_flush",
         "times_lost",
@@ -190,7 +209,7 @@ class OpenInode(ErrorReportingFile):
 
     def __init__(self, files: OpenFiles, ino: int, flags: int, opener: Caller) -> None:
         ErrorReportingFile.__init__(self, files.gate, ino)
-        self.files, self.flags, self.unprivileged = files, flags, opener.uid != 0
+        self.files, self.flags, self.unprivileged, self.handle = files, flags, opener.uid != 0, 0
         self.is_member: GroupMembership = partial(in_group, opener)
         self.times_lost = files.locks.times_lost
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
@@ -198,6 +217,10 @@ class OpenInode(ErrorReportingFile):
         self.direct_io = must_append_whole(flags, files.store.alone)
         objects = files.volume.chunks.replicas.objects
         self.needs_flush = objects is not None and bool(flags & os.O_ACCMODE) and objects.writes_through
+
+    def describe(self) -> tuple[int, bool, int, int, bool]:
+        is_unnamed = self.ino in self.files.unnamed
+        return self.flags, self.unprivileged, self.errors_seen, self.times_lost, is_unnamed
 
     async def read(self, offset: int, size: int) -> bytes:
         files = self.files
@@ -245,7 +268,9 @@ class OpenInode(ErrorReportingFile):
 
     def lock_granted(self) -> None:
         """Makes the handle writable again after a loss of locks, since a new lock was taken through it."""
-        self.times_lost = self.files.locks.times_lost
+        if self.times_lost != self.files.locks.times_lost:
+            self.times_lost = self.files.locks.times_lost
+            self.files.mount.file_changed(self)
 
     async def _is_write_back(self, offset: int, size: int, mapped: bool | None) -> bool:
         """Whether a write is the write-back of mapped pages. These keep their offset even if the handle

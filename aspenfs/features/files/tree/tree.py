@@ -9,7 +9,7 @@ reply are read when the reply is built, with no await after that.
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -94,7 +94,7 @@ class FilesTree(Tree):
     name = "files"
     root = layout.ROOT
     keyspaces = (layout.INODE_PREFIX[:2],)
-    writable = checks_paths = True
+    writable = checks_paths = keeps_numbers = True
     entry_timeout_s = attr_timeout_s = negative_timeout_s = 3600.0  # all changes pass through this daemon
 
     def __init__(
@@ -433,6 +433,19 @@ class FilesTree(Tree):
             if not name.startswith(b"system."):
                 raise  # removing an access control list that does not exist succeeds
         await self.gate.leave(ino)
+
+    # --- takeover ---
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        handles = self.mount.inherited_handles()
+        self.gate.take_over()
+        self.orphans.take_over(set(handles.values()).__contains__)
+        self.locks.take_over(handles)
+        for ino in [ino for ino in self.stats.deleted if not self.mount.knows(ino)]:
+            self.stats.forget(ino)
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        return self.open_files.reopen(ino, description)
 
     # --- lifecycle ---
 

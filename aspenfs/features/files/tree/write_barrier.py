@@ -9,6 +9,7 @@ left to wait for.
 """
 
 from collections.abc import Callable, Collection
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, scopes
@@ -19,6 +20,8 @@ from aspenfs.kv.speculative.writes import EpochEnd
 from aspenfs.limits import LOST_INODES_MAX
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile
+
+_INHERITED: Final = "a change that had returned was lost, or may have been lost, under the previous daemon"
 
 
 class WriteBarrier:
@@ -44,6 +47,9 @@ class WriteBarrier:
         self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # by open inode; 0 stands for all
         self._unreported: dict[int, errors.AspenError] = {}  # by any call; by inode, oldest first
         self._delegations.on_loss.append(self._on_loss)
+        self._uncommitted, self._record = volume.uncommitted, volume.table("files.errors")
+        self.reporters: list[OpenFile] = []  # that have reported an error since the last `update_ledger`
+        self._is_record_old = False
 
     # --- the changes of other nodes ---
 
@@ -107,8 +113,13 @@ class WriteBarrier:
         `close_follows` means that the caller has yet to close the file, so close(2) can wait instead. Raises
         Lost, or NoQuorum, after which the change may still take effect.
         """
-        if self._delegations.is_under_way(ino) and not self._returns_early(close_follows):
+        if self._delegations.is_under_way(ino):
+            if self._returns_early(close_follows):
+                self._uncommitted.setdefault(ino, None)
+                return
             await self._delegations.wait_committed(ino)
+        if ino in self._uncommitted:
+            self._note_if_committed(ino)
 
     def _returns_early(self, close_follows: bool) -> bool:
         if self._waits_always:
@@ -133,6 +144,8 @@ class WriteBarrier:
         await self._write_buffer.write(
             tasks, ino, offset, data, fence, appends=appends, cached=cached, may_defer=may_defer
         )
+        if ino in self._write_buffer.runs:
+            self._uncommitted.setdefault(ino, None)
         await self.leave(ino, close_follows=True)
 
     async def sync(self) -> None:
@@ -142,18 +155,58 @@ class WriteBarrier:
         await self.enter()
         await self._delegations.wait_committed()
         await self._store.committed()
+        for ino in list(self._uncommitted):
+            self._note_if_committed(ino)
+
+    # --- takeover ---
+
+    def _note_if_committed(self, ino: int) -> None:
+        if ino not in self._write_buffer.runs and not self._delegations.is_under_way(ino):
+            del self._uncommitted[ino]
+
+    def update_ledger(self) -> None:
+        """Records which changes are committed by now, and which errors were reported. Call it often.
+
+        An error counts as reported only now, when its reply has been sent.
+        """
+        for ino in list(self._uncommitted):
+            self._note_if_committed(ino)
+        while self.reporters:
+            self._mount.file_changed(self.reporters.pop())
+        if self._is_record_old:
+            self._record_errors()
+
+    def _record_errors(self) -> None:
+        numbers = {ino: number for ino, (number, _) in self._errors.items()}
+        self._record["errors"] = self.error_count, numbers, tuple(self._unreported)
+        self._is_record_old = False
+
+    def take_over(self) -> None:
+        """Goes on with the errors that the previous daemon had yet to report, and adds one for each inode
+        whose changes it had not seen committed.
+        """
+        error = errors.Lost(_INHERITED)
+        self.error_count, numbers, unreported = self._record.get("errors", (0, {}, ()))
+        self._errors = {ino: (number, error) for ino, number in numbers.items()}
+        self._unreported = dict.fromkeys(unreported, error)
+        if lost := list(self._uncommitted):
+            self.error_count += 1
+            for ino in [0] if self._delegations.nowsync else lost:
+                self._errors[ino] = self.error_count, error
+            self._note_unreported(lost, error)
+            self._uncommitted.clear()
 
     # --- errors of changes that have returned ---
 
     def _on_failure(self, ino: int, error: errors.AspenError) -> None:
         self.error_count += 1
         self._errors[ino] = self.error_count, error
-        if ino:
-            self._note_unreported([ino], error)
+        self._note_unreported([ino] if ino else [], error)
 
     def _note_unreported(self, inodes: list[int], error: errors.AspenError) -> None:
         unreported = self._unreported | dict.fromkeys(inodes, error)
         self._unreported = dict(list(unreported.items())[-LOST_INODES_MAX:])
+        self._record_errors()
 
     def _on_loss(self, loss: EpochEnd) -> None:
         self._write_buffer.drop_all()  # their bytes would land after a gap
@@ -170,6 +223,7 @@ class WriteBarrier:
         incomplete one.
         """
         if error := self._unreported.pop(ino, None):
+            self._is_record_old = True
             raise error.with_traceback(None)
 
     def before_rename(self, parent: int, name: bytes) -> None:
@@ -184,6 +238,7 @@ class WriteBarrier:
         With `syncs` it also returns an earlier unreported loss on the inode, because programs open a
         directory after a rename in order to sync it.
         """
+        self._is_record_old |= ino in self._unreported
         if syncs and ino in self._unreported:
             return self._unreported.pop(ino).with_traceback(None)
         for key in (0, ino):
@@ -196,7 +251,8 @@ class WriteBarrier:
     def forget(self, ino: int) -> None:
         """Drops the write statistics and stored error of an inode that is no longer open."""
         self._write_buffer.forget(ino)
-        self._errors.pop(ino, None)
+        if self._errors.pop(ino, None):
+            self._is_record_old = True
 
 
 class ErrorReportingFile(OpenFile):
@@ -214,6 +270,7 @@ class ErrorReportingFile(OpenFile):
         if syncs or since != gate.error_count:
             self.errors_seen = gate.error_count
             if error := gate.take_error(self.ino, since, syncs=syncs):
+                gate.reporters.append(self)
                 raise error
 
     async def sync(self, data_only: bool) -> None:

@@ -10,10 +10,10 @@ its request. This module also tracks the locks lost in a partition. The conflict
 `vfs/lock_table.py`, the rows in `rows.py`, the kernel's requests in `fuse/locks.py`.
 """
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from functools import partial
 from operator import itemgetter
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.files.core.layout import LOCK_PREFIX, SESSION_PREFIX, kept_locks_key, lock_key
@@ -58,11 +58,14 @@ class Locks:
         self._all_kept = False  # nothing is in rows
         # Files whose locks this node has lost while it was cut off -> `times_lost` at that time. A handle
         # that was opened before then may not write to the file.
-        self.lost: dict[int, int] = {}
-        self.times_lost = 0
+        self.lost: dict[int, int] = volume.table("files.lost locks")
+        self._facts = volume.table("files.locks")
+        self.times_lost: int = self._facts.get("times lost", 0)
         # This node's exclusive locks: those that it holds, and lost ones that their owners have not released.
         self._held: dict[int, Table] = {}
-        self._forfeited: dict[int, Table] = {}
+        self._forfeited: dict[int, Table] = volume.table("files.forfeited locks", _decode)
+        # For a successor, by file: its fence, whether its locks are kept in memory, and this node's locks.
+        self._records: dict[int, tuple[int, bool, Table]] = volume.table("files.held locks")
 
     @property
     def _alone(self) -> bool:
@@ -274,7 +277,7 @@ class Locks:
         fence, and their former holders must not write any more."""
         gone = [ino for ino, fence in self.volume.fences.items() if fence != self.session.created]
         if gone:
-            self.times_lost += 1
+            self.times_lost = self._facts["times lost"] = self.times_lost + 1
             self.lost.update(dict.fromkeys(gone, self.times_lost))
             for ino in gone:
                 held = self._foreseen(ino, self._held.pop(ino, ()))
@@ -291,9 +294,13 @@ class Locks:
 
     def _note_held(self, ino: int, table: Table) -> None:
         own = self.store.node_id
-        if held := tuple(
-            lock for lock in table if lock.host == own and lock.is_exclusive and not lock.ticket
-        ):
+        mine = tuple(lock for lock in table if lock.host == own and not lock.ticket)
+        if mine:
+            is_kept = self._kept is not None and ino in self._kept
+            self._records[ino] = self.volume.fences.get(ino, self.session.created), is_kept, mine
+        else:
+            self._records.pop(ino, None)
+        if held := tuple(lock for lock in mine if lock.is_exclusive):
             self._held[ino] = held
         else:
             self._held.pop(ino, None)
@@ -479,11 +486,40 @@ class Locks:
         """
         if by_kernel:
             await self._declare(lock_rows.BY_KERNEL)
-        elif self.store.alone and self.session.created:
+        elif self._kept is not None:  # as the previous daemon has declared
+            return
+        elif self.store.alone and self.session.created and "kept" not in self._facts:
             await self._declare(lock_rows.in_memory(self.session.created))
             self._kept, self._all_kept = {}, True
         else:
             await self._declare(None)
+        self._facts["kept"] = self._kept is not None
+
+    def take_over(self, handles: Collection[int]) -> None:
+        """Goes on with the locks of the previous daemon, after its session was taken over. `handles` are
+        those that are still open. Requests that were waiting are withdrawn, because they are read again.
+        """
+        own, stored = self.store.node_id, list(lock_rows.files(self.volume))
+
+        def still_held(table: Table) -> Table:
+            return tuple(
+                lock for lock in table if lock.host != own or (not lock.ticket and lock.handle in handles)
+            )
+
+        if self._facts.setdefault("kept", False):
+            self._kept = {}
+        for ino, (fence, is_kept, locks) in list(self._records.items()):
+            table = still_held(_decode(locks))
+            if table and is_kept and self._kept is not None:
+                self._kept[ino] = table
+            self._note(ino, table, fence)
+        for ino, table in list(self._forfeited.items()):
+            self._set_forfeited(ino, still_held(table))
+        in_rows = [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]
+        self._all_kept = self._kept is not None and self.store.alone and not in_rows
+        self._note_lost()
+        for ino in {*in_rows, *self._records}.difference(self._kept or ()):
+            self._enter(ino, LockChange(still_held))
 
     async def publish(self) -> None:
         """Moves the locks from memory into rows after other nodes have joined. Their lock requests wait for
@@ -492,7 +528,8 @@ class Locks:
         while self._kept and not self.store.alone:
             await self._do(next(iter(self._kept)), LockChange())
         if not self.store.alone:
-            self._kept = None  # first: from now on no lock is kept in memory
+            if self._kept is not None:
+                self._kept, self._facts["kept"] = None, False  # first: from now on no lock is kept in memory
             await self._declare(None)
 
     async def end(self) -> None:
@@ -517,6 +554,10 @@ class Locks:
             revision = 0 if row is None else row.mod_revision  # none yet: it is kept in memory
             compares.append(compare_mod_revision(key, EQUAL, revision))
         return compares
+
+
+def _decode(locks: Any) -> Table:
+    return tuple(map(Lock._make, locks))
 
 
 def _end(queue: list[LockChange], some: list[LockChange], failure: errors.AspenError | None) -> bool:

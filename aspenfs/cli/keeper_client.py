@@ -1,0 +1,131 @@
+"""Asks the keeper of a node about its mount, and has it replace the daemon."""
+
+import json
+import os
+import socket
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Final, Self
+
+from aspenfs import errors
+from aspenfs.cli import remount
+from aspenfs.daemon.keeper_messages import Message, Plan, receive, send
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.state_lock import holder_pid
+from aspenfs.fuse import mounts
+from aspenfs.host.paths import StateDirectory
+
+_ANSWER_S: Final = 10.0  # for a question that the keeper answers by itself
+
+
+def _ask(directory: StateDirectory, request: Message, timeout_s: float | None = None) -> Message:
+    """Returns the keeper's answer, which is empty if there is no keeper or it has ended. The keeper bounds
+    the time of each request. Raises AccessDenied, or Busy after `timeout_s`.
+    """
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
+        channel.settimeout(timeout_s)
+        try:
+            channel.connect(str(directory.keeper_socket))
+            send(channel, request)
+            return receive(channel)[0]
+        except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+            return {}
+        except PermissionError:
+            raise errors.AccessDenied(f"{directory.path} belongs to the user who runs the daemon") from None
+        except TimeoutError:
+            raise errors.Busy(f"the keeper does not answer; its pid is in {directory.keeper_pid}") from None
+
+
+class KeptMount:
+    """A mount as its keeper has described it. `was_interrupted` means that it is in a pause, or that its
+    daemon has crashed since the last `wait` or `restart`.
+    """
+
+    def __init__(self, directory: StateDirectory, description: Message) -> None:
+        self._directory = directory
+        known = {field.name for field in fields(MountOptions)}  # another release may have more
+        running = {name: value for name, value in json.loads(description["options"]).items() if name in known}
+        self.options = MountOptions.from_json(json.dumps(running))
+        self.uid: int = description["uid"]
+        self.was_interrupted: bool = description["has_crashed"] or description["is_paused"]
+        mount = mounts.find_mount(self.options.mountpoint)
+        self.is_mounted = mount is not None and mounts.is_of(mount, description["connection"])
+
+    @classmethod
+    def find(cls, directory: StateDirectory) -> Self | None:
+        """Returns the mount of this node, or None if this user can reach no keeper there."""
+        try:
+            description = _ask(directory, {"do": "describe"}, _ANSWER_S)
+        except errors.AccessDenied:
+            return None
+        return cls(directory, description) if description else None
+
+    @classmethod
+    def require(cls, directory: StateDirectory) -> Self:
+        """Returns the mount of this node. Raises Unreachable, NotSupported or AccessDenied."""
+        if description := _ask(directory, {"do": "describe"}, _ANSWER_S):
+            return cls(directory, description)
+        if (pid := holder_pid(directory)) is not None and Path(f"/proc/{pid}").exists():
+            raise errors.NotSupported(
+                f"the daemon with pid {pid} has no keeper: it is of release 0.2.0 or older, has the option "
+                "nokeeper, or has lost its keeper; unmount it, and mount it again"
+            )
+        raise errors.Unreachable(f"no daemon runs on {directory.path}")
+
+    def at_same_place(self, options: MountOptions) -> MountOptions:
+        """Returns `options` as this mount's keeper would run them. It does not touch the mount."""
+        mount = mounts.find_mount(options.mountpoint)
+        resolved = os.path.realpath(options.mountpoint) if mount is None else mount.mountpoint
+        running = self.options
+        is_same_acl = options.acl is not None and options.acl == remount.has_acl(running)
+        return replace(
+            options,
+            mountpoint=resolved,
+            acl=running.acl if is_same_acl else options.acl,
+            foreground=running.foreground,
+            unit=running.unit,
+            create=running.create,
+        )
+
+    def is_same(self, options: MountOptions) -> bool:
+        return options == self.options
+
+    def wait(self) -> Message | None:
+        """Waits until a daemon is ready, and returns its report; None if the keeper has given up."""
+        report = _ask(self._directory, {"do": "wait"})
+        return report if report.get("ready") else None
+
+    def stop(self) -> None:
+        """Ends the mount and its daemon as SIGTERM does, and waits for that."""
+        _ask(self._directory, {"do": "stop"})
+
+    def restart(self, options: MountOptions, plan: Plan) -> Message:
+        """Replaces the daemon by that of `plan`, which has `options`, and returns the report of the new one.
+
+        Raises InvalidArgument for options that cannot change, and Unavailable if the restart fails.
+        """
+        self._check(options)
+        remount.change_flags(self.options, options)
+        answer = _ask(self._directory, {"do": "restart", "plan": plan})
+        if not answer.get("ready"):
+            if answer:
+                remount.change_flags(options, self.options)
+            raise errors.Unavailable(
+                f"{answer.get('error', 'the keeper has ended')}; see {self._directory.log}"
+            )
+        return answer
+
+    def _check(self, options: MountOptions) -> None:
+        running = self.options
+        fixed = [name for name in remount.FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
+        if os.geteuid() or not self.is_mounted:  # mount(2) cannot be called for it
+            flags = "read_only", "dev", "suid", "exec", "atime"
+            fixed += [name for name in flags if getattr(options, name) != getattr(running, name)]
+        if fixed:
+            raise errors.InvalidArgument(
+                f"{fixed[0].replace('read_only', 'ro')} cannot be changed while {running.mountpoint} is "
+                "mounted: unmount it, and mount it again"
+            )
+        for path in filter(None, (options.http_cert, options.http_key)):
+            if Path(os.path.realpath(path)).is_relative_to(options.mountpoint):
+                raise errors.InvalidArgument(f"{path} is inside the mount, where no starting daemon can read")

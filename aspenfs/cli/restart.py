@@ -1,0 +1,75 @@
+"""`aspen restart`: replaces the daemon while the mount stays."""
+
+import os
+from dataclasses import replace
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli.keeper_client import KeptMount
+from aspenfs.cli.mount import plan
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.daemon.mount_options import MountOptions, changed_words, join_options, parse_mount
+from aspenfs.daemon.state_lock import holder_pid
+from aspenfs.host import installed
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen restart                              after an upgrade
+  aspen restart -o http=127.0.0.1:8200       with one more option
+  aspen restart -o log_level=debug,metrics=  NAME= clears an address or a file
+
+\b
+With --json: {{"mountpoint", "release", "pid", "pause_s", "warnings"}}
+
+{EXIT_CODES_HELP}"""
+)
+@click.option(
+    "-o", "option_lists", metavar="OPTIONS", multiple=True, help="Mount options to change; the others stay."
+)
+@json_option
+@click.pass_obj
+def restart(settings: GlobalOptions, option_lists: tuple[str, ...], as_json: bool) -> None:
+    """Replace the daemon by the one that is installed now, without unmounting.
+
+    Programs wait for a moment, and keep their open files, locks and working directories. Open secrets stay
+    open. Connections to the control socket and to HTTP end. If the new daemon cannot start, the mount goes on
+    as it was.
+    """
+    directory = settings.directory
+    with failures():
+        kept = KeptMount.require(directory)
+        options = kept.at_same_place(_changed(kept, option_lists))
+        try:
+            report = kept.restart(options, plan(options))
+        except errors.Unavailable as error:
+            raise Failure(str(error), name="Unavailable") from None
+    release, pid, warnings = (
+        installed.release(),
+        holder_pid(directory),
+        report.get("warning", "").splitlines(),
+    )
+    if as_json:
+        facts = {"mountpoint": options.mountpoint, "release": release, "pid": pid}
+        print_json(facts | {"pause_s": round(report["pause_s"], 3), "warnings": warnings})
+        return
+    click.echo(
+        f"{options.mountpoint} is served by release {release} now (pid {pid}); "
+        f"programs waited {report['pause_s']:.1f} s"
+    )
+    for warning in warnings:
+        click.echo(f"warning: {warning}", err=True)
+    if option_lists and options.unit:
+        click.echo(f"note: {options.unit} starts and reloads with the options in /etc/aspenfs", err=True)
+
+
+def _changed(kept: KeptMount, option_lists: tuple[str, ...]) -> MountOptions:
+    """Returns the options of the running mount with these changes. Raises InvalidArgument."""
+    running = kept.options
+    words = changed_words([*running.words, f"state_dir={running.state_dir}"], option_lists)
+    spec = running.name if running.subtree == "/" else f"{running.name}:{running.subtree}"
+    options = parse_mount(spec, running.mountpoint, [join_options(words)], environ=os.environ, uid=kept.uid)
+    return replace(options, acl=running.acl) if options.acl is None else options

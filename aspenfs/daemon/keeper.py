@@ -1,0 +1,402 @@
+"""The keeper: the process that holds a mount while its daemon is replaced (docs/dev/design/takeover.md).
+
+It starts the daemon, holds the descriptors that the daemon gives it, and gives them to each successor. It
+runs until the unmount, so it outlives the installation that it was loaded from. It therefore imports nothing
+late, knows little, and speaks the messages of `keeper_messages.py` with daemons of later releases.
+"""
+
+import errno
+import json
+import os
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs.daemon import readiness
+from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, PLAN_VARIABLE, Message, Plan, receive, send
+
+FAILURES_MAX: Final = 3  # daemons in a row that end by themselves before STEADY_S of service
+STEADY_S: Final = 10.0
+RETRY_S: Final = 0.2  # before the second and later attempts
+DYING_S: Final = 30.0  # for a killed daemon, whose last sync may still be waiting for the disk
+EXIT_MOUNT: Final = 32  # of mount(8); systemd then starts the unit again
+_STATUS_S: Final = 0.2  # for the exit status of a daemon whose files are closed
+_PINGS_PER_WATCHDOG: Final = 4
+_REPLY: Final = struct.Struct("=IiQ")  # struct fuse_out_header
+_REQUEST: Final = struct.Struct("=I4xQ")  # of struct fuse_in_header: length, unique
+_SLOTS: Final = struct.Struct("=II")  # of struct shared in tap.c: slots in use, bytes of one
+_FIRST_SLOT_AT: Final = 1 << 16
+
+
+class _Daemon:
+    """One daemon process, and what it has reported."""
+
+    def __init__(self, plan: Plan, output: int | None) -> None:
+        self.plan = plan
+        self.is_loaded = self.is_gone = False
+        self.serves_since_s: float | None = None
+        self.heard_s = time.monotonic()
+        self.report: readiness.ReadinessReport | None = None
+        self.format = 0
+        self.process: subprocess.Popen[bytes] | None = None
+        self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        own = {readiness.OPTIONS_VARIABLE: plan["options"], CHANNEL_VARIABLE: str(theirs.fileno())}
+        variables = {**os.environ, **plan["variables"], **own}
+        with theirs:
+            try:
+                self.process = subprocess.Popen(
+                    plan["command"],
+                    env={name: value for name, value in variables.items() if value is not None},
+                    cwd="/",
+                    pass_fds=[theirs.fileno()],
+                    stdout=output,
+                    stderr=output,
+                )
+            except OSError as error:
+                self.report = {"error": f"{plan['command'][0]}: {error.strerror}"}
+
+    @property
+    def is_ready(self) -> bool:
+        return self.report is not None and "ready" in self.report
+
+    def signal(self, number: int) -> None:
+        if self.process is not None:
+            self.process.send_signal(number)
+
+    def status(self, timeout_s: float = _STATUS_S) -> int | None:
+        """Returns the exit status as `subprocess` has it; None while the kernel holds up a thread."""
+        with suppress(subprocess.TimeoutExpired):
+            return EXIT_MOUNT if self.process is None else self.process.wait(timeout_s)
+        return None
+
+    def cause(self) -> str:
+        """Returns why it has ended."""
+        if self.report is not None and "error" in self.report:
+            return self.report["error"]
+        status = self.status()
+        if status is None:
+            return "it has ended"
+        return f"it was killed by signal {-status}" if status < 0 else f"it ended with exit code {status}"
+
+
+class Keeper:
+    """Runs the daemons of one mount, one after the other. It has one thread."""
+
+    def __init__(self, directory: str) -> None:
+        """Takes its settings out of the environment, whose rest the daemons inherit."""
+        self._directory = directory
+        self._plan: Plan = json.loads(os.environ.pop(PLAN_VARIABLE))
+        self._ready_fd = readiness.ready_fd(os.environ)
+        self._is_foreground, self._has_reported = self._ready_fd is None, False
+        self._watchdog_s = readiness.watchdog_s(os.environ, os.getpid())
+        self._manager = {"NOTIFY_SOCKET": os.environ.get("NOTIFY_SOCKET", "")}
+        for name in (readiness.READY_FD_VARIABLE, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
+            os.environ.pop(name, None)
+        self._kept: dict[str, int] = {}  # for every successor
+        self._left: dict[str, int] = {}  # only until a successor is ready
+        self._listener: socket.socket | None = None
+        self._clients: list[socket.socket] = []  # whose request is not read yet
+        self._requests: list[tuple[socket.socket, Message]] = []  # that wait for a daemon that is ready
+        self._daemons: list[_Daemon] = []  # whose processes may still exist
+        self._connection = self._format = self._failures = 0
+        self._is_stopping = self._has_crashed = False
+        self._pinged_s = time.monotonic()
+        self._signals, wake = socket.socketpair()
+        wake.setblocking(False)
+        signal.set_wakeup_fd(wake.detach())
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: None)
+        self._daemon = self._spawn(self._plan)
+
+    def run(self) -> int:
+        """Keeps the mount until it ends, and returns an exit code as defined by mount(8)."""
+        self._begin(self._daemon)
+        while True:
+            self._wait(lambda: self._daemon.is_gone or (bool(self._requests) and self._daemon.is_ready))
+            if not self._daemon.is_gone:
+                self._serve(*self._requests.pop(0))
+            elif not self._kept:  # it has ended the mount, or has never served one
+                status = self._daemon.status(DYING_S)
+                return EXIT_MOUNT if status is None else 128 - status if status < 0 else status
+            else:
+                self._has_crashed = True
+                self._log("ERROR", f"the daemon has ended, a successor starts: {self._daemon.cause()}")
+                if cause := self._replace(time.monotonic() + self._plan["pause_max_s"]):
+                    return self._give_up(cause)
+
+    # --- replacing the daemon ---
+
+    def _spawn(self, plan: Plan) -> _Daemon:
+        """Starts a daemon, which loads its modules and then waits for `_begin`."""
+        output = None if self._is_foreground else self._open_log()
+        self._daemons.append(daemon := _Daemon(plan, output))
+        if output is not None:
+            os.close(output)
+        return daemon
+
+    def _begin(self, daemon: _Daemon) -> None:
+        self._daemon, descriptors = daemon, self._kept | self._left
+        send(daemon.channel, {"do": "begin", "pid": os.getpid(), "watchdog_s": self._watchdog_s}, descriptors)
+
+    def _take_over(self, successor: _Daemon, deadline_s: float) -> bool:
+        """Gives the mount to `successor`. Returns False, with the successor gone, unless that serves."""
+        self._begin(successor)
+        self._wait(
+            lambda: bool(successor.serves_since_s) or successor.is_gone or self._is_abandoned(), deadline_s
+        )
+        if successor.serves_since_s:
+            return True
+        if not successor.is_gone:
+            successor.report = {"error": "it did not serve within the time of the option pause_max"}
+            self._kill(successor)
+        return False
+
+    def _replace(self, deadline_s: float) -> str:
+        """Starts successors by the present plan until one serves. Returns why none does, or ""."""
+        while True:
+            last = self._daemon
+            status = last.status()
+            if last.serves_since_s and time.monotonic() - last.serves_since_s > STEADY_S:
+                self._failures = 0
+            if status in (-signal.SIGTERM, -signal.SIGINT):  # before it had its handlers
+                self._is_stopping = True
+            elif last.plan is self._plan and (
+                status not in (None, -signal.SIGKILL) or "error" in (last.report or {})
+            ):
+                self._failures += 1
+            if self._is_unmounted():
+                return "it is unmounted"
+            if self._failures >= FAILURES_MAX:
+                return f"{FAILURES_MAX} daemons in a row have failed; the last: {last.cause()}"
+            if time.monotonic() >= deadline_s or not last.is_gone:
+                return f"no successor has taken over; the last: {last.cause()}"
+            if self._take_over(self._spawn(self._plan), deadline_s):
+                return ""
+            self._log("ERROR", f"the successor has failed: {self._daemon.cause()}")
+            self._wait(lambda: False, time.monotonic() + RETRY_S)
+
+    def _restart(self, plan: Plan) -> Message:
+        """Replaces a daemon that serves. If the successor fails, goes back to the present plan."""
+        old, successor, third_s = self._daemon, self._spawn(plan), plan["pause_max_s"] / 3
+        self._wait(lambda: successor.is_loaded or successor.is_gone, time.monotonic() + 3 * third_s)
+        if successor.format != self._format or successor.is_gone:
+            self._kill(successor)
+            if successor.format in (0, self._format):
+                return {"error": f"the new daemon does not load, so the old one stays: {successor.cause()}"}
+            return {"error": "the installed release cannot take this mount over: unmount, and mount again"}
+        begun_s = time.monotonic()
+        self._log("INFO", "the daemon hands over")
+        send(old.channel, {"do": "hand over"})
+        if not self._wait(lambda: old.is_gone, begun_s + third_s):
+            self._log("ERROR", "the daemon has not handed over in time, and is killed")
+            self._kill(old)
+        if not (self._kept and old.is_gone):
+            self._kill(successor)
+            return {"error": "the daemon cannot be ended" if self._kept else "it was unmounted meanwhile"}
+        if not self._take_over(successor, begun_s + 2 * third_s):
+            error = f"the new daemon has failed: {successor.cause()}"
+            self._log("ERROR", error)
+            if cause := self._replace(begun_s + 3 * third_s):
+                sys.exit(self._give_up(f"{error}; with the former settings, {cause}"))
+            self._wait(lambda: self._daemon.report is not None or self._daemon.is_gone)
+            return {"error": f"{error}; the mount goes on as it was before"}
+        self._plan, self._failures, pause_s = plan, 0, time.monotonic() - begun_s
+        self._wait(lambda: successor.report is not None or successor.is_gone)
+        if successor.report is None or not successor.is_ready:
+            return {"error": f"the new daemon has taken over, and then ended: {successor.cause()}"}
+        return {**successor.report, "pause_s": pause_s}
+
+    def _kill(self, daemon: _Daemon) -> None:
+        daemon.signal(signal.SIGKILL)
+        self._wait(lambda: daemon.is_gone, time.monotonic() + DYING_S)
+
+    def _is_unmounted(self) -> bool:
+        device = select.poll()
+        device.register(self._kept["device"], 0)
+        return bool(device.poll(0))
+
+    def _is_abandoned(self) -> bool:
+        """Whether the mount of a crashed daemon was unmounted, so that its state must be free at once."""
+        return self._has_crashed and "device" in self._kept and self._is_unmounted()
+
+    def _give_up(self, cause: str) -> int:
+        """Leaves the mount as a killed daemon without a keeper does: every call gives ENOTCONN."""
+        is_unmounted = self._is_unmounted()
+        if not is_unmounted:
+            self._log("ERROR", f"the mount is given up, and gives ENOTCONN until it is mounted anew: {cause}")
+        for name in ("keeper", "keeper.pid", "daemon.pid"):
+            with suppress(OSError):
+                os.unlink(os.path.join(self._directory, name))
+        for client, _ in self._requests:
+            send(client, {"error": cause})
+        os.close(self._kept["lock"])
+        self._notify(f"STATUS={cause}")
+        with suppress(OSError):  # the connection has ended
+            self._refuse_requests()
+        return 0 if is_unmounted else EXIT_MOUNT
+
+    def _refuse_requests(self) -> None:
+        """Answers ENOTCONN for as long as a thread of an ended daemon waits in the kernel for a request's
+        caller. That thread has the device open, so closing ours would not end the connection.
+        """
+        device, slots = self._kept["device"], self._kept["slots"]
+        used, slot_bytes = _SLOTS.unpack(os.pread(slots, _SLOTS.size, 0))
+        requests = [os.pread(slots, _REQUEST.size, _FIRST_SLOT_AT + n * slot_bytes) for n in range(used)]
+        while any(daemon.status(0) is None for daemon in self._daemons):
+            for length, unique in map(_REQUEST.unpack_from, requests):
+                with suppress(FileNotFoundError):  # answered before, or it takes no answer
+                    if length and unique:
+                        os.write(device, _REPLY.pack(_REPLY.size, -errno.ENOTCONN, unique))
+            requests = []
+            with suppress(BlockingIOError):
+                if select.select([device], [], [], RETRY_S)[0]:
+                    requests = [os.read(device, slot_bytes)]
+
+    # --- events ---
+
+    def _wait(self, holds: Callable[[], bool], deadline_s: float | None = None) -> bool:
+        """Handles messages, signals and the watchdog until `holds`. Returns False at the deadline."""
+        while not holds():
+            timeouts_s = [] if deadline_s is None else [deadline_s - time.monotonic()]
+            if timeouts_s and timeouts_s[0] <= 0:
+                return False
+            if self._watchdog_s is not None:
+                timeouts_s.append(self._watch(self._watchdog_s))
+            if not self._daemon.serves_since_s and self._kept:
+                timeouts_s.append(RETRY_S / 10)  # for `_is_abandoned`
+            self._daemons = [one for one in self._daemons if not one.is_gone or one.status(0) is None]
+            daemons = {daemon.channel: daemon for daemon in self._daemons if not daemon.is_gone}
+            sockets = [*daemons, self._signals, *self._clients, *filter(None, [self._listener])]
+            for ready in select.select(sockets, [], [], min(timeouts_s, default=None))[0]:
+                if ready in daemons:
+                    self._hear(daemons[ready])
+                elif ready is self._signals:
+                    ready.recv(64)
+                    self._stop()
+                elif ready is self._listener:
+                    self._clients.append(ready.accept()[0])
+                elif ready in self._clients:
+                    self._read_request(ready)
+        return True
+
+    def _watch(self, timeout_s: float) -> float:
+        """Pings systemd's watchdog, and kills a daemon whose loop hangs. Returns when to call it again."""
+        now_s, period_s, daemon = time.monotonic(), timeout_s / _PINGS_PER_WATCHDOG, self._daemon
+        if now_s - self._pinged_s >= period_s:
+            self._pinged_s = now_s
+            self._notify(readiness.ALIVE)
+            silent_s = now_s - daemon.heard_s
+            if daemon.serves_since_s and not daemon.is_gone and silent_s > timeout_s:
+                self._log("ERROR", f"the daemon has shown no sign of life for {silent_s:.0f} s")
+                # With SIGABRT it logs where its threads are. A stopped process needs SIGKILL.
+                daemon.signal(signal.SIGABRT if silent_s < timeout_s + 2 * period_s else signal.SIGKILL)
+        return self._pinged_s + period_s - now_s
+
+    def _stop(self) -> None:
+        """Passes SIGTERM on. A successor gets it when it serves, so that it ends the mount in order."""
+        self._is_stopping = True
+        if self._daemon.serves_since_s or not self._kept:
+            self._daemon.signal(signal.SIGTERM)
+
+    def _hear(self, daemon: _Daemon) -> None:
+        message, descriptors = receive(daemon.channel)
+        daemon.heard_s = time.monotonic()
+        match message.get("is"):
+            case None if not message:  # all of its threads that could write to the state have ended
+                daemon.is_gone = True
+                daemon.channel.close()
+            case "loaded":
+                daemon.is_loaded, daemon.format = True, message["format"]
+            case "serving":
+                daemon.serves_since_s = daemon.heard_s
+                if descriptors:
+                    self._listener = socket.socket(fileno=descriptors.pop("socket"))
+                    self._kept, self._connection = descriptors, message["connection"]
+                    self._format = daemon.format
+                if self._is_stopping:
+                    self._stop()
+            case "leaving":
+                _close({name: self._left[name] for name in descriptors.keys() & self._left.keys()})
+                self._left |= descriptors
+            case "reporting":
+                self._on_report(daemon, message["report"])
+            case "notifying":
+                self._notify(message["state"])
+            case "ending":
+                _close(self._kept)
+                _close(self._left)
+                if self._listener is not None:
+                    self._listener.close()
+                    self._listener = None
+
+    def _on_report(self, daemon: _Daemon, report: readiness.ReadinessReport) -> None:
+        daemon.report = report
+        if report.get("ready"):
+            _close(self._left)
+        if not self._has_reported:
+            self._has_reported = True
+            readiness.report(self._ready_fd, report, self._manager)
+        elif report.get("ready"):
+            self._notify("STATUS=mounted")
+
+    def _read_request(self, client: socket.socket) -> None:
+        self._clients.remove(client)
+        request, descriptors = receive(client)
+        _close(descriptors)
+        match request.get("do"):
+            case "describe":
+                is_paused = self._daemon.is_gone or not self._daemon.serves_since_s
+                facts = {"connection": self._connection, "has_crashed": self._has_crashed}
+                send(client, {**self._plan, **facts, "is_paused": is_paused, "uid": os.geteuid()})
+                client.close()
+            case "stop":
+                client.detach()  # the client sees this process end
+                self._stop()
+            case "restart" | "wait":
+                self._requests.append((client, request))
+            case _:
+                client.close()
+
+    def _serve(self, client: socket.socket, request: Message) -> None:
+        """Answers a request that needed a daemon that is ready."""
+        with client:
+            self._has_crashed = False
+            self._requests.insert(0, (client, request))  # where `_give_up` finds it
+            answer: Any = self._restart(request["plan"]) if "plan" in request else self._daemon.report
+            self._requests.pop(0)
+            send(client, answer)
+
+    # --- output ---
+
+    def _notify(self, state: str) -> None:
+        readiness.sd_notify(state, self._manager)
+
+    def _open_log(self) -> int | None:
+        with suppress(OSError):  # a full disk must not cost the mount
+            path = os.path.join(self._directory, "daemon.log")
+            return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        return None
+
+    def _log(self, level: str, text: str) -> None:
+        """Writes a line like the daemon's. It opens the log each time, because the daemon rotates it."""
+        now = time.time()
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
+        line = f"{when},{int(now % 1 * 1000):03} {level} {__name__} {text}\n".encode(
+            errors="backslashreplace"
+        )
+        for descriptor in filter(None, (self._open_log(), self._is_foreground and os.dup(2))):
+            with suppress(OSError):
+                os.write(descriptor, line)
+            os.close(descriptor)
+
+
+def _close(descriptors: dict[str, int]) -> None:
+    while descriptors:
+        os.close(descriptors.popitem()[1])

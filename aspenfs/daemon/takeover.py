@@ -1,0 +1,130 @@
+"""The daemon's side of its keeper: what it inherits from the previous daemon, and leaves to the next."""
+
+import logging
+import os
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
+from aspenfs.daemon.readiness import ReadinessReport
+from aspenfs.fuse import slots, tap
+from aspenfs.host.paths import StateDirectory
+from aspenfs.vfs.ledger import FORMAT
+
+log = logging.getLogger(__name__)
+
+_KEEPER_GONE: Final = ClusterProblem(
+    "the keeper of this mount has ended, so the mount cannot outlive its daemon",
+    "unmount it and mount it again, when programs can do without it",
+)
+
+
+class KeeperGone(Exception):
+    """The keeper ended before this daemon had begun."""
+
+
+class Takeover:
+    """The link to the keeper, with the slots and the ledger.
+
+    `generation` counts the daemons that this mount had before. `facts` is the ledger's table for the node.
+    """
+
+    def __init__(self) -> None:
+        """Tells the keeper that this process is loaded, and blocks until the previous daemon is gone. Raises
+        KeeperGone.
+        """
+        self._channel = socket.socket(fileno=int(os.environ.pop(CHANNEL_VARIABLE)))
+        self._channel.set_inheritable(False)
+        send(self._channel, {"is": "loaded", "format": FORMAT})
+        message, self._inherited = receive(self._channel)
+        if not message:
+            raise KeeperGone
+        self.watchdog_s: float | None = message["watchdog_s"]
+        self._keeper_pid: int = message["pid"]
+        self.lock = self._inherited.pop("lock", None)
+        device = self._inherited.pop("device", None)
+        self.is_successor, self.is_keeper_gone = device is not None, False
+        inherited = self._inherited.pop
+        self._memory = slots.create() if device is None else (inherited("slots"), inherited("ledger"))
+        self.slots = slots.Slots(*self._memory, device)
+        self.ledger = self.slots.ledger
+        self.facts = self.ledger.table("node")
+        self.generation: int = self.facts.get("generation", -1) + 1
+        self.follows_crash = self.is_successor and not self.facts.get("handed over")
+
+    def begin_serving(self) -> None:
+        """Records that this daemon is about to answer requests."""
+        self.facts.update({"generation": self.generation, "handed over": False})
+
+    def handed_over(self) -> None:
+        """Records that this daemon has left everything in order."""
+        self.facts["handed over"] = True
+        self.ledger.compact()
+
+    # --- `features.resources.Successor` ---
+
+    def leave(self, name: str, descriptor: int) -> None:
+        send(self._channel, {"is": "leaving"}, {name: descriptor})
+
+    def take(self, name: str) -> int | None:
+        return self._inherited.pop(name, None)
+
+    # --- messages ---
+
+    def serving(self, directory: StateDirectory, lock: int, connection: int | None) -> None:
+        """Tells the keeper that the mount answers. The first daemon gives it what it has to hold."""
+        if self.is_successor:
+            send(self._channel, {"is": "serving"})
+            return
+        self.facts["connection"] = connection
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(str(directory.keeper_socket))
+            listener.listen()
+            _write_pid(directory.keeper_pid, self._keeper_pid)
+            names = "device", "lock", "slots", "ledger", "socket"
+            kept = tap.device(), lock, *self._memory, listener.fileno()
+            message = {"is": "serving", "connection": connection}
+            send(self._channel, message, dict(zip(names, kept, strict=True)))
+
+    def report(self, report: ReadinessReport) -> None:
+        while self._inherited:  # what no feature has taken
+            os.close(self._inherited.popitem()[1])
+        send(self._channel, {"is": "reporting", "report": report})
+
+    def notify(self, state: str) -> None:
+        """Sends a message of sd_notify(3) through the keeper, which is the main process of a unit."""
+        send(self._channel, {"is": "notifying", "state": state})
+
+    def alive(self) -> None:
+        send(self._channel, {"is": "alive"})
+
+    def ending(self) -> None:
+        """Tells the keeper that the mount ends with this daemon."""
+        send(self._channel, {"is": "ending"})
+
+    async def listen(self, hand_over: Callable[[], None], keeper_gone: Callable[[], None]) -> None:
+        """Calls `hand_over` when the keeper asks for it, and `keeper_gone` if the keeper ends."""
+        while True:
+            await trio.lowlevel.wait_readable(self._channel)
+            message, _ = receive(self._channel)
+            if not message:
+                self.is_keeper_gone = True
+                log.warning("%s", _KEEPER_GONE.cause)
+                return keeper_gone()
+            if message["do"] == "hand over":
+                hand_over()
+
+    def warnings(self) -> list[ClusterProblem]:
+        return [_KEEPER_GONE] if self.is_keeper_gone else []
+
+
+def _write_pid(path: Path, pid: int) -> None:
+    try:
+        path.write_text(f"{pid}\n", encoding="ascii")
+    except OSError as error:  # a node must start on a full disk
+        log.warning("%s: %s", path, error.strerror)

@@ -1,0 +1,173 @@
+"""The slots: memory that outlives the daemon, and holds each request from its arrival until its reply.
+
+`tap.c` fills and frees them. This module maps them and the ledger, and decides what a successor does with the
+requests that it finds there (docs/dev/design/takeover.md). Layouts and opcodes are those of linux/fuse.h.
+"""
+
+import contextlib
+import ctypes
+import errno
+import logging
+import mmap
+import os
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from aspenfs.fuse import tap
+from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
+
+log = logging.getLogger(__name__)
+
+SLOTS_MAX: Final = 16_384  # as in tap.c; nearly all of them are for callers that wait for a lock
+_LEDGER_HALF_BYTES: Final = 4 << 30  # only the pages in use take memory
+# struct shared of tap.c: slots in use, bytes of one, and the ledger's end when the last request was read.
+_SHARED: Final = struct.Struct("=IIQ")
+_REPEATED_AT, _FIRST_AT = 1 << 15, 1 << 16  # a byte for each slot; the first slot
+_PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")  # of a request; 256 before Linux 6.13
+
+_FORGETS: Final = frozenset({2, 42})
+_UNANSWERED: Final = _FORGETS | {36, 41}  # INTERRUPT, NOTIFY_REPLY
+_WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 16, 21, 24, 33
+# They may wait for a request that is not read yet, and can be repeated: SETLK, SETLKW, READDIRPLUS, LSEEK.
+_LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
+# The changes of names, and where their names begin: SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK,
+# CREATE, RENAME2.
+_NAMES_AT: Final = {6: 0, 8: 16, 9: 8, 10: 0, 11: 0, 12: 8, 13: 8, 35: 16, 45: 16}
+_RENAMES: Final = frozenset({12, 45})
+_U64: Final = struct.Struct("=Q")
+_WRITE_FLAGS: Final = struct.Struct("=20xI8xI")  # of the request, and of the open file
+_WRITE_CACHE: Final = 1  # the pages of a mapping
+_ARGUMENTS_BYTES_MAX: Final = 16 + 2 * 4096  # of a rename
+_NOTIFY_RETRIEVE: Final = 5
+
+
+def create() -> tuple[int, int]:
+    """Returns descriptors of new memory for the slots and for the ledger."""
+    pages = 256
+    with contextlib.suppress(OSError, ValueError):
+        pages = max(pages, int(_PAGES_LIMIT.read_text(encoding="ascii")))
+    slot_bytes = (pages + 2) * mmap.PAGESIZE
+    slots, ledger = os.memfd_create("aspenfs-slots"), os.memfd_create("aspenfs-ledger")
+    os.ftruncate(slots, _FIRST_AT + SLOTS_MAX * slot_bytes)
+    os.pwrite(slots, _SHARED.pack(0, slot_bytes, 0), 0)
+    os.ftruncate(ledger, WORDS_BYTES + 2 * _LEDGER_HALF_BYTES)
+    return slots, ledger
+
+
+def _map(descriptor: int) -> mmap.mmap:
+    memory = mmap.mmap(descriptor, 0)
+    memory.madvise(mmap.MADV_DONTFORK)
+    memory.madvise(mmap.MADV_DONTDUMP)
+    return memory
+
+
+def _address(memory: mmap.mmap) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+class Slots:
+    """The slots and the ledger of this process's mount. `device` is /dev/fuse of a mount to take over."""
+
+    def __init__(self, slots: int, ledger: int, device: int | None) -> None:
+        self.device = device
+        self._memory, self._ledger_memory = _map(slots), _map(ledger)
+        _, self._slot_bytes, read_at = _SHARED.unpack_from(self._memory)
+        self._has_new_forget = read_at == _U64.unpack_from(self._ledger_memory)[0]  # nothing recorded since
+        self.ledger = Ledger(memoryview(self._ledger_memory), self._is_waiting, self._discard)
+        tap.share(_address(self._memory), _address(self._ledger_memory))
+
+    def _discard(self, start: int, length: int) -> None:
+        self._ledger_memory.madvise(mmap.MADV_REMOVE, start, length)
+
+    def _is_waiting(self, unique: int) -> bool:
+        """Whether the kernel waits for the reply to a request. If its caller was interrupted, the kernel
+        sends that news once more: this is the answer EAGAIN to an INTERRUPT.
+        """
+        if self.device is None or not unique:
+            return False
+        try:
+            tap.send(self.device, unique | 1, -errno.EAGAIN)
+        except OSError as error:
+            return error.errno == errno.EINVAL  # it waits, and was not interrupted
+        return True
+
+    def _requests(self) -> Iterator[tuple[int, tap.FuseInHeader]]:
+        """Yields the number and the header of each slot in use."""
+        for number in range(_SHARED.unpack_from(self._memory)[0]):
+            header = tap.FuseInHeader._make(tap.HEADER.unpack_from(self._memory, self._offset(number)))
+            if header.length:
+                yield number, header
+
+    def _offset(self, number: int) -> int:
+        return _FIRST_AT + number * int(self._slot_bytes)
+
+    # --- handing over ---
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether all requests are answered, except those that are left to the successor."""
+        return all(header.opcode in _LEFT_TO_SUCCESSOR for _, header in self._requests())
+
+    # --- taking over ---
+
+    def take_over(self, *, after_crash: bool) -> list[tuple[int, bytes]]:
+        """Has the requests of the previous daemon read again, in their order. One that may already have had
+        its effect gets EIO instead, and so does one that a crash has interrupted twice.
+
+        Returns the names, with their directories, that may have changed without the kernel's knowledge.
+        """
+        assert self.device is not None
+        repeated, failed, names = list[tuple[int, int]](), list[int](), list[tuple[int, bytes]]()
+        used = _SHARED.unpack_from(self._memory)[0]
+        for number, header in self._requests():
+            opcode, start = header.opcode, self._offset(number) + tap.ARGUMENTS
+            arguments = self._memory[start : start + min(header.length - tap.ARGUMENTS, _ARGUMENTS_BYTES_MAX)]
+            if opcode in _UNANSWERED:
+                if opcode in _FORGETS and self._has_new_forget:
+                    repeated.append((0, number))
+            elif not self._is_waiting(header.unique):
+                continue
+            elif after_crash and opcode != _SETLKW and self._memory[_REPEATED_AT + number]:
+                log.error("a request may have ended two daemons: opcode=%d inode=%d", opcode, header.inode)
+                failed.append(header.unique)
+            elif _may_happen_twice(opcode, arguments):
+                log.warning("a change under way may have happened: opcode=%d inode=%d", opcode, header.inode)
+                failed.append(header.unique)
+                names += _names(header, arguments)
+            else:
+                repeated.append((header.unique, number))
+        for unique in failed:
+            tap.reply(unique, error=errno.EIO)
+        for number in set(range(used + 1)).difference(number for _, number in repeated):
+            if number < SLOTS_MAX:  # a free slot may not have been wiped to its end
+                self._memory.madvise(mmap.MADV_REMOVE, self._offset(number), self._slot_bytes)
+        for _, number in sorted(repeated):
+            self._memory[_REPEATED_AT + number] = after_crash
+            tap.repeat(number)
+        if repeated:
+            log.info("requests of the previous daemon are repeated: count=%d", len(repeated))
+            # libfuse reads only when the device is readable. This makes the kernel send a request.
+            with contextlib.suppress(OSError):  # it is unmounted
+                tap.send(self.device, 0, _NOTIFY_RETRIEVE, struct.pack("=QQQII", 0, 1, 0, 0, 0))
+        return names
+
+
+def _may_happen_twice(opcode: int, arguments: bytes) -> bool:
+    """Whether repeating a request that has had its effect would change something, or fail."""
+    if opcode == _WRITE:
+        flags, open_flags = _WRITE_FLAGS.unpack_from(arguments)
+        return bool(open_flags & os.O_APPEND) and not flags & _WRITE_CACHE
+    if opcode == _SETXATTR:
+        return bool(struct.unpack_from("=4xI", arguments)[0] & os.XATTR_CREATE)
+    return opcode in _NAMES_AT or opcode == _REMOVEXATTR
+
+
+def _names(header: tap.FuseInHeader, arguments: bytes) -> list[tuple[int, bytes]]:
+    if header.opcode not in _NAMES_AT:
+        return []
+    first, second, *_ = arguments[_NAMES_AT[header.opcode] :].split(b"\0")
+    if header.opcode in _RENAMES:
+        return [(header.inode, first), (_U64.unpack_from(arguments)[0], second)]
+    return [(header.inode, first)]

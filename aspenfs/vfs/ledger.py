@@ -1,0 +1,175 @@
+"""The ledger: what a daemon's successor must know in order to go on serving the same mount.
+
+It is a log in memory that outlives the daemon (docs/dev/design/takeover.md). It holds the kernel's lookup
+counts, and named *tables*: dictionaries that log each change, and that a successor finds as they were left.
+Record a change before the reply that depends on it. Never record a secret.
+
+The memory has four words, and then two halves. One half has the log, a sequence of msgpack arrays. When the
+log has grown, its content is written to the other half, and a single store to the word END switches over.
+"""
+
+from array import array
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, Protocol
+
+import msgpack
+
+FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
+HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
+WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
+GROWTH_BYTES_MIN: Final = 1 << 20  # between two compactions; a successor reads that in 50 ms
+
+# The words. `fuse/tap.c` writes the last three: the log's end at the last reply that was sent, and at the one
+# that is being sent, and the request which that one answers.
+_END, _REPLIED, _REPLYING, _REQUEST = range(4)
+_LOOKUP, _FORGET, _PUT, _DELETE, _ALL_COUNTS, _ALL_ITEMS = range(6)
+
+
+class Tables(Protocol):
+    def __call__(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
+        """Returns the table `name`, with the items that the previous daemon left in it.
+
+        Keys and values are numbers, bytes, text, None, and tuples of those. A NamedTuple comes back as a
+        plain one, which `decode` converts. A value that is changed in place is not recorded.
+        """
+
+
+def plain_table(name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
+    """Implements `Tables` for a mount without a keeper."""
+    return {}
+
+
+class _Table(dict[Any, Any]):
+    """A dictionary that logs its changes. Reading it costs nothing extra."""
+
+    __slots__ = ("_append", "_name")
+
+    def __init__(self, name: str, append: Callable[[tuple[Any, ...]], None], items: Any = ()) -> None:
+        super().__init__(items)
+        self._name, self._append = name, append
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        dict.__setitem__(self, key, value)
+        self._append((_PUT, self._name, key, value))
+
+    def __delitem__(self, key: Any) -> None:
+        dict.__delitem__(self, key)
+        self._append((_DELETE, self._name, key))
+
+    def pop(self, key: Any, *default: Any) -> Any:
+        if key not in self:
+            return dict.pop(self, key, *default)
+        value = dict.pop(self, key)
+        self._append((_DELETE, self._name, key))
+        return value
+
+    def popitem(self) -> tuple[Any, Any]:
+        key, value = dict.popitem(self)
+        self._append((_DELETE, self._name, key))
+        return key, value
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def update(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> None:  # type: ignore[override]
+        for key, value in dict(items).items():
+            self[key] = value
+
+    def clear(self) -> None:
+        dict.clear(self)
+        self._append((_ALL_ITEMS, self._name, {}))
+
+
+class Ledger:
+    """The ledger of one mount. It belongs to the thread that serves the mount.
+
+    `known` has the lookup counts. Its owner changes it, and then calls `looked_up` or `forgot`.
+    """
+
+    def __init__(
+        self, memory: memoryview, is_waiting: Callable[[int], bool], discard: Callable[[int, int], None]
+    ) -> None:
+        """Reads what is in `memory`, which is all zeros for a mount's first daemon.
+
+        `is_waiting(request)` returns whether the kernel still waits for a reply. `discard(start, length)`
+        gives a part of the memory back to the system.
+        """
+        self._memory, self._discard = memory, discard
+        self._words = memory[: 8 * 4].cast("Q")
+        self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
+        self._pack = msgpack.Packer().pack
+        self._end, self._limit = self._words[_END] or WORDS_BYTES, 0
+        self.known: dict[int, int] = {}
+        self._tables: dict[str, _Table] = {}
+        self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
+        self.compact()  # without the records that `_read` has dropped
+
+    def table(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
+        """Implements `Tables`. Only the first call for a name may have `decode`."""
+        table = self._tables.get(name)
+        if table is None:
+            table = self._tables[name] = _Table(name, self._append)
+        elif decode is not None:
+            dict.update(table, {key: decode(value) for key, value in table.items()})
+        return table
+
+    def looked_up(self, inode: int) -> None:
+        self._append((_LOOKUP, inode))
+
+    def forgot(self, inode: int, count: int) -> None:
+        self._append((_FORGET, inode, count))
+
+    def _append(self, record: tuple[Any, ...]) -> None:
+        data, start = self._pack(record), self._end
+        end = start + len(data)
+        if end > self._limit:
+            self.compact()  # which includes this change
+        else:
+            self._memory[start:end] = data
+            self._words[_END] = self._end = end
+
+    def compact(self) -> None:
+        """Replaces the log by the present counts and tables, which then count whatever is replied."""
+        counts = _ALL_COUNTS, array("Q", self.known).tobytes(), array("Q", self.known.values()).tobytes()
+        tables = ((_ALL_ITEMS, name, table) for name, table in self._tables.items())
+        data = b"".join(map(msgpack.packb, (counts, *tables)))
+        old, words = self._start(), self._words
+        start = WORDS_BYTES if old == self._second else self._second
+        end = start + len(data)
+        self._memory[start:end] = data
+        words[_END] = end  # the marks now point outside the log, which `_read` takes for its end
+        words[_REPLIED] = words[_REPLYING] = end
+        self._discard(old, self._end - old)
+        self._end, self._limit = end, end + max(GROWTH_BYTES_MIN, len(data))
+
+    def _start(self) -> int:
+        return self._second if self._end >= self._second else WORDS_BYTES
+
+    def _read(self, replied: int) -> None:
+        """Reads the log. Behind `replied`, lookups and new handles have not reached the kernel."""
+        start = self._start()
+        middle = replied if start <= replied <= self._end else self._end
+        known, tables = self.known, dict[str, dict[Any, Any]]()
+        for part, is_replied in ((slice(start, middle), True), (slice(middle, self._end), False)):
+            records = msgpack.Unpacker(use_list=False, strict_map_key=False, max_buffer_size=0)
+            records.feed(self._memory[part])
+            for kind, subject, *rest in records:
+                if kind == _LOOKUP:
+                    if is_replied:
+                        known[subject] = known.get(subject, 0) + 1
+                elif kind == _FORGET:
+                    if (left := known.pop(subject, 0) - rest[0]) > 0:
+                        known[subject] = left
+                elif kind == _PUT:
+                    table = tables.setdefault(subject, {})
+                    if is_replied or subject != HANDLES or rest[0] in table:
+                        table[rest[0]] = rest[1]
+                elif kind == _DELETE:
+                    tables.get(subject, {}).pop(rest[0], None)
+                elif kind == _ALL_COUNTS:
+                    known.update(zip(array("Q", subject), array("Q", rest[0]), strict=True))
+                else:
+                    tables[subject] = rest[0]
+        self._tables = {name: _Table(name, self._append, items) for name, items in tables.items()}

@@ -1,0 +1,63 @@
+"""Stand-ins for the open files and inodes that a successor could not take over."""
+
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+from aspenfs import errors
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
+
+
+def _lost() -> NoReturn:
+    raise errors.Lost("this open file was in the memory of the previous daemon: open it again")
+
+
+class LostFile(OpenFile):
+    """An open file on which every call gives EIO."""
+
+    async def read(self, offset: int, size: int) -> bytes:
+        _lost()
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        _lost()
+
+    async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
+        _lost()
+
+    async def seek(self, offset: int, whence: int) -> int | None:
+        _lost()
+
+    def check_locks(self) -> None:
+        _lost()
+
+    async def flush(self, thread: int = 0) -> None:
+        _lost()
+
+    async def sync(self, data_only: bool) -> None:
+        _lost()
+
+
+def _stale(ino: int) -> NoReturn:
+    raise errors.Stale(f"inode {ino} was numbered by the previous daemon")
+
+
+class LostTree(Tree):
+    """Answers ESTALE for the old numbers of a tree that does not keep its numbers."""
+
+    shows_store = False
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        _stale(parent)
+
+    async def getattr(self, ino: int) -> Attr:
+        _stale(ino)
+
+    async def readlink(self, ino: int) -> bytes:
+        _stale(ino)
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        _stale(ino)
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        _stale(ino)
