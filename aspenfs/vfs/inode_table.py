@@ -1,6 +1,6 @@
 """Inode numbers for a tree whose files have no stored number. `inodes.py` maps them to the kernel's."""
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from typing import Final, Generic, TypeVar
 
 from aspenfs import errors
@@ -28,6 +28,16 @@ class InodeTable(Generic[T]):
             ino = self._numbers[key] = self._last = self._last + 1
             self._items[ino] = item
         return ino
+
+    def adopt(self, items: Mapping[int, T], last_ino: int) -> None:
+        """Takes over the previous daemon's numbers, for `Tree.adopt`. New numbers are above `last_ino`.
+
+        Of items with equal keys, the one with the highest number is kept. The root stays as it is.
+        """
+        self._last = max(self._last, last_ino, *items)
+        for ino in sorted(items, reverse=True):
+            if ino != ROOT_INO and self._numbers.setdefault(self._key(items[ino]), ino) == ino:
+                self._items[ino] = items[ino]
 
     def known(self, key: Hashable) -> int | None:
         """Returns the inode number for `key`, or None if it has none."""
