@@ -8,7 +8,7 @@ docs/dev/design/package.md has the rules.
 import os
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Final
@@ -80,6 +80,15 @@ def check() -> None:
     """
     if installation := pinned():
         installation.check()
+
+
+def check_modules(names: Iterable[str]) -> None:
+    """Raises Unavailable if one of these modules, or a package above it, has changed in the pinned
+    installation. For a child that imports nothing else, it is much quicker than `check`.
+    """
+    if installation := pinned():
+        for module in {name.rsplit(".", up)[0] for name in names for up in range(name.count(".") + 1)}:
+            installation.find_spec(module)
 
 
 def _require(path: str, stamp: _Stamp) -> None:

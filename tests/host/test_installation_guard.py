@@ -13,7 +13,7 @@ PRELUDE = """
 import os, pathlib, shutil, sys
 sys.path.insert(0, ".")
 from aspenfs import errors
-from aspenfs.host.installation_guard import Installation, check, pin, pinned
+from aspenfs.host.installation_guard import Installation, check, check_modules, pin, pinned
 
 def edit(name):
     pathlib.Path(name).parent.mkdir(exist_ok=True)
@@ -60,6 +60,7 @@ edit("aspenfs/cli/__init__.py"), edit("aspenfs/.late.py.swp"), edit("aspenfs/__p
 assert not is_refused("check()") and Installation().digest == pinned().digest
 edit("aspenfs/page.html")
 assert is_refused("check()") and Installation().digest != pinned().digest
+assert not is_refused("check_modules(['aspenfs.late'])") and is_refused("check_modules(['aspenfs.cli.any'])")
 """)
 
 

@@ -20,6 +20,13 @@ from aspenfs.features.hooks.service import host_file, supervisor
 from aspenfs.host import descendants, installation_guard
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+SUPERVISOR_MODULES: Final = (  # all that it imports of this installation, apart from their packages
+    supervisor.__name__,
+    "aspenfs.features.record",
+    "aspenfs.host.descendants",
+    "aspenfs.host.linux",
+    "aspenfs.moved",
+)
 _READ_PAUSE_S: Final = 0.002  # a program that floods its output must not occupy the loop
 _DRAIN_S: Final = 1.0  # a process that has left the group may keep the pipes open
 
@@ -51,7 +58,7 @@ async def run(
     """Runs the command for one delivery, under a supervisor process. When cancelled, it ends the program
     first.
     """
-    installation_guard.check()
+    installation_guard.check_modules(SUPERVISOR_MODULES)
     user = account.entry
     environment = {
         "PATH": PATH,

@@ -4,6 +4,8 @@ import json
 import os
 import pwd
 import socket
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,14 @@ def run(*command: str, timeout_s: float = 100, value: str = "") -> DeliveryOutco
     account = program.account_for(command[0], pwd.getpwuid(os.geteuid()).pw_name)
     delivery = HookDelivery("h", StreamEvent("kv.write", "kv/$(id)", {"value": value}, 7), 1, 1, "series")
     return trio.run(program.run, command, account, timeout_s, "/mnt/aspen", delivery)
+
+
+def test_the_supervisor_imports_only_the_modules_that_are_checked_before_its_start() -> None:
+    script = f"import sys, {program.supervisor.__name__}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    own = [name for name in loaded if name.startswith("aspenfs")]
+    leaves = {name for name in own if not any(other.startswith(f"{name}.") for other in own)}
+    assert leaves == set(program.SUPERVISOR_MODULES)
 
 
 def test_a_program_gets_the_event_and_nothing_of_the_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
