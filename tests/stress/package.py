@@ -84,9 +84,9 @@ def install(host: Host) -> None:
         aspen install-system
         echo kept > /mnt/aspen/files/note
         umount /mnt/aspen
-        [ ! -e /var/lib/aspenfs/daemon.pid ]
-        mount -t aspen demo /mnt/aspen
+        mount -t aspen -o _netdev demo /mnt/aspen
         umount /mnt/aspen
+        [ ! -e /var/lib/aspenfs/daemon.pid ]
         systemctl enable --now {UNIT}
         ls /run/systemd/generator/aspenfs@.service.d
     """)
@@ -96,8 +96,9 @@ def install(host: Host) -> None:
 def upgrade(host: Host) -> None:
     """an upgrade restarts the mounts of root and of another user, and their programs see no error"""
     host.box.write("/usr/bin/writer", WRITER, 0o755)
+    host.apt("install git")
     host.sh("""
-        apt-get --yes --quiet install git
+        umount /dev/fuse && rm /dev/fuse && mknod -m 666 /dev/fuse c 10 229  # the machine's may be closed
         useradd --create-home ann
         runuser -l ann -c 'aspen init own ~/mnt --listen 127.0.0.1:7421'
         aspen init bare /mnt/bare --state-dir /srv/bare --listen 127.0.0.1:7422 \
