@@ -1,14 +1,17 @@
-"""Compares the daemons' CPU time per operation between source trees.
+"""Compares the daemons' CPU time per operation between source trees, or between mount options.
 
     tools/bench cpu --only put1,pub1,put128 before=../old after=.
+    tools/bench cpu --only excl,unlink wsync=. nowsync=.,nowsync
 
-Each SOURCE_DIR is a built checkout or an unpacked wheel, and gets a cluster of its own. All run with this
-checkout's Python and libraries. The clusters take turns at slices of a few operations, so the ratios hold on
-a busy machine too. The figures are medians of the rounds, in µs. A first round is not counted.
+Each SOURCE_DIR is a built checkout or an unpacked wheel, and gets a cluster of its own, with the mount
+options that follow it. All run with this checkout's Python and libraries. The clusters take turns at slices
+of a few operations, so the ratios hold on a busy machine too. The figures are medians of the rounds, in µs,
+and include the keepers. A first round is not counted.
 """
 
 import argparse
 import ctypes
+import fcntl
 import os
 import select
 import socket
@@ -18,9 +21,11 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from aspenfs.control import protocol
-from tests.bench.files import CREATE, KIB, create_file, read_file
+from tests.bench.files import CREATE, KIB, MIB, create_file, read_file
 from tests.mount.clusters import Node
-from tools.harness.figures import cpu_s, in_turn, median_ratio, new_samples, report
+from tests.mount.mounting import read_pid
+from tools.harness.dispatch import CLEANUP
+from tools.harness.figures import Samples, cpu_s, in_turn, median_ratio, new_samples, report
 from tools.harness.fixtures import new_cluster, socket_of
 
 QUICK = "--nodes 1 --rounds 1 --count 25"
@@ -65,23 +70,36 @@ def each(operation: Callable[[int], object], times: int = 1) -> Step:
     return step
 
 
+def keeper_of(node: Node) -> int:
+    """Returns the pid of a node's keeper, or 0."""
+    return read_pid(node.state / "keeper.pid")
+
+
+def processes(*nodes: Node) -> list[int]:
+    return [pid for node in nodes for pid in (node.pid, keeper_of(node)) if pid]
+
+
 class Variant:
     """The cluster of one source tree. A workload is a method that prepares a round and returns its Step."""
 
-    def __init__(self, text: str, arguments: argparse.Namespace) -> None:
-        self.name, _, source = text.partition("=")
-        self.cluster = new_cluster(arguments.nodes, source=Path(source)).start()
+    def __init__(self, text: str, arguments: argparse.Namespace, stack: ExitStack) -> None:
+        self.name, _, rest = text.partition("=")
+        source, _, options = rest.partition(",")
+        self.cluster = new_cluster(arguments.nodes, source=Path(source), stack=stack)
+        for node in self.cluster:
+            node.options = options
+        self.cluster.start()
         self.count, self.at_leader = arguments.count, arguments.at_leader
         self.serials = iter(range(1 << 30))
 
     def prepare(self, workload: str, stack: ExitStack) -> Step:
         leader = self.cluster.wait_leader()
         order = in_turn(self.cluster, leader.number - self.at_leader)
-        self.caller, self.stack = order[0], stack
-        self.pids = {"caller": [self.caller.pid]}
+        self.caller, self.other, self.stack = order[0], order[-1], stack
+        self.pids = {"caller": processes(self.caller)}
         if leader is not self.caller:
-            self.pids["leader"] = [leader.pid]
-        if others := [node.pid for node in order[1:] if node is not leader]:
+            self.pids["leader"] = processes(leader)
+        if others := processes(*(node for node in order[1:] if node is not leader)):
             self.pids["others"] = others
         return getattr(self, workload)()
 
@@ -96,6 +114,17 @@ class Variant:
 
     def client(self, node: Node) -> Client:
         return self.stack.enter_context(closing(Client(node)))
+
+    def open(self, path: str) -> int:
+        descriptor = os.open(path, os.O_RDWR)
+        self.stack.callback(os.close, descriptor)
+        return descriptor
+
+    def drop_names(self) -> None:
+        """A remount drops the cached names of this mount alone. The FORGETs come before the timing."""
+        flags = MS_REMOUNT | MS_NOSUID | MS_NODEV
+        assert ctypes.CDLL(None).mount(None, bytes(self.caller.mountpoint), None, flags, None) == 0
+        time.sleep(0.1)
 
     def excl(self) -> Step:
         """Creates a file of 1 KiB with O_EXCL."""
@@ -116,11 +145,51 @@ class Variant:
 
     def stat(self) -> Step:
         """Looks up a file that the kernel has not cached."""
-        paths, flags = self.paths(self.count), MS_REMOUNT | MS_NOSUID | MS_NODEV
-        # A remount drops the cached names of this mount alone. The FORGETs come before the timing.
-        assert ctypes.CDLL(None).mount(None, bytes(self.caller.mountpoint), None, flags, None) == 0
-        time.sleep(0.1)
+        paths = self.paths(self.count)
+        self.drop_names()
         return each(lambda number: os.stat(paths[number]))
+
+    def ls(self) -> Step:
+        """Lists and examines a file that the kernel has not cached, as `ls -l` does."""
+        directories = {first: os.path.dirname(self.paths(SLICE)[0]) for first in range(0, self.count, SLICE)}
+        self.drop_names()
+        return lambda numbers: len([entry.stat() for entry in os.scandir(directories[numbers.start])])
+
+    def write4k(self) -> Step:
+        """Writes the next 4 KiB of a file."""
+        descriptor = self.open(self.paths(1)[0])
+        return each(lambda _: os.write(descriptor, 4 * KIB))
+
+    def write1m(self) -> Step:
+        """Writes 1 MiB of a file."""
+        descriptor = self.open(self.paths(1)[0])
+
+        def step(numbers: range) -> int:
+            for number in numbers[::5]:
+                os.pwrite(descriptor, os.urandom(16) + MIB[16:], number % SLICE << 20)  # no chunk is known
+            os.fsync(descriptor)
+            return len(numbers[::5])
+
+        return step
+
+    def flock(self) -> Step:
+        """Locks and unlocks a file."""
+        descriptor = self.open(self.paths(1)[0])
+        return each(lambda _: [fcntl.flock(descriptor, how) for how in (fcntl.LOCK_EX, fcntl.LOCK_UN)], 4)
+
+    def inval(self) -> Step:
+        """Renames a file on another node, which invalidates what the caller's kernel has cached."""
+        paths = self.paths(self.count)
+        theirs = [self.other.mountpoint / Path(path).relative_to(self.caller.mountpoint) for path in paths]
+        self.pids = {"caller": self.pids["caller"]}
+
+        def step(numbers: range) -> int:
+            for number in numbers:
+                os.stat(paths[number])
+                os.rename(theirs[number], f"{theirs[number]}~")
+            return len(numbers)
+
+        return step
 
     def rename(self) -> Step:
         """Renames a file."""
@@ -173,7 +242,10 @@ class Variant:
         return each(lambda _: time.sleep(0.001))
 
 
-WORKLOADS = ("excl", "creat", "read", "stat", "rename", "unlink", "put1", "pub1", "put128", "idle")
+WORKLOADS = (
+    *("excl", "creat", "read", "stat", "ls", "write4k", "write1m", "flock", "inval", "rename", "unlink"),
+    *("put1", "pub1", "put128", "idle"),
+)
 
 
 def measure(variants: list[Variant], workload: str, count: int) -> Iterator[tuple[str, dict[str, float]]]:
@@ -203,7 +275,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "workloads:\n" + "\n".join(
         f"  {one:8}{getattr(Variant, one).__doc__}" for one in WORKLOADS
     )
-    parser.add_argument("variants", nargs="+", metavar="NAME=SOURCE_DIR", help="ratios are to the first")
+    parser.add_argument(
+        "variants", nargs="+", metavar="NAME=SOURCE_DIR[,OPTION...]", help="ratios are to the first"
+    )
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--only", default=",".join(WORKLOADS), metavar="WORKLOAD,...")
     parser.add_argument("--rounds", type=int, default=5)
@@ -212,10 +286,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    workloads, rows = arguments.only.split(","), new_samples()
+    workloads = arguments.only.split(",")
     if unknown := set(workloads) - set(WORKLOADS):
         arguments.parser.error(f"no workload {', '.join(sorted(unknown))}; --help lists them")
-    variants = [Variant(text, arguments) for text in arguments.variants]
+    report(arguments, "µs per operation", compare(arguments.variants, workloads, arguments))
+
+
+def compare(texts: list[str], workloads: list[str], arguments: argparse.Namespace) -> Samples:
+    """Measures the variants that `texts` name, and returns a row for each workload of each."""
+    rows, stack = new_samples(), CLEANUP.enter_context(ExitStack())
+    variants = [Variant(text, arguments, stack) for text in texts]
     for number in range(1 + arguments.rounds):
         for workload in workloads:
             found = dict(measure(in_turn(variants, number), workload, arguments.count))
@@ -227,4 +307,5 @@ def run(arguments: argparse.Namespace) -> None:
         own = [rows[f"{workload} {variant.name}"] for variant in variants]
         for row in own:
             row["ratio of CPU"] = median_ratio(row["CPU"], own[0]["CPU"])
-    report(arguments, "µs per operation", rows)
+    stack.close()
+    return rows
