@@ -43,6 +43,12 @@ ExecStop=sh -c 'sleep 1; echo stopped >> /mnt/aspen/files/app/log'
 [Install]
 WantedBy=multi-user.target
 """
+# It ends at its first error. An append would be allowed to fail at a crash.
+HOLDER = """
+[Service]
+WorkingDirectory=/mnt/aspen/files
+ExecStart=sh -ec 'exec 3> held; flock 3; while :; do echo line >&3; ls > /dev/null; sleep 0.2; done'
+"""
 SLOW_DISK = "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nExecStart=sleep 15\n"
 LATE_DISK = "/disk /srv/late none bind,nofail,x-systemd.requires=slow-disk.service 0 0\n"
 HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
@@ -92,10 +98,37 @@ class Host:
         assert "Permission denied" in self.sh(reader, check=False), "the ACL does not hold"
         self.sh("aspen status")
 
+    def hold(self) -> None:
+        """Starts a program that works in the mount, with an open file and a lock."""
+        self.box.write("/etc/systemd/system/holder.service", HOLDER)
+        self.sh("rm -f /mnt/aspen/files/held; systemctl start holder")
+        self.wait_until("[ -s /mnt/aspen/files/held ]")
+
+    def check_stays(self, script: str, *, is_replaced: bool = True) -> None:
+        """Runs a script after which another daemon serves, or the same one. The program of `hold` must go
+        on, and systemd must start nothing anew.
+        """
+        invocations = f"systemctl show -P InvocationID {self.needs} app holder"
+        before, pid = self.sh(invocations), self.sh(f"cat {self.state}/daemon.pid")
+        self.sh(script)
+        self.wait_until(f"[ $(cat {self.state}/daemon.pid) {'!=' if is_replaced else '='} {pid} ]")
+        self.wait_until(f"cat {SECRET} && curl -s 127.0.0.1:8200")
+        size = "$(stat -c %s /mnt/aspen/files/held)"
+        self.wait_until(f"[ {size} -gt {self.sh(f'echo {size}')} ]")
+        self.sh("systemctl is-active holder; ! flock -n /mnt/aspen/files/held true")
+        assert self.sh(invocations) == before, "systemd has started a unit anew"
+        self.check_serves()
+
+    def check_ended(self) -> None:
+        """Nothing is mounted, and neither keeper nor daemon is left."""
+        self.sh("! grep ' /mnt/aspen ' /proc/mounts")
+        self.wait_until("! pgrep -f 'aspenfs[.]cli[.]'")
+        assert not self.sh(f"ls {self.state} | grep -E 'keeper|daemon.pid'", check=False)
+
     def check_restarts(self, signal: str) -> None:
-        """After this signal, systemd starts the daemon and the service anew."""
+        """After this signal for the keeper, systemd starts the unit and the service anew."""
         before = self.box.show("app", "InvocationID")
-        self.sh(f"kill -{signal} $(cat {self.state}/daemon.pid)")
+        self.sh(f"kill -{signal} $(cat {self.state}/keeper.pid)")
         self.wait_until(f"[ $(systemctl show -P InvocationID app) != {before} ] && systemctl is-active app")
         self.check_serves()
 
@@ -119,7 +152,7 @@ def with_unit(box: Container) -> Host:
 
 
 def unit(box: Container) -> None:
-    """the unit as the manual enables it: shutdown, boot, kill -9, a crash of the host"""
+    """the unit as the manual enables it: shutdown, boot, kill -9 of the keeper, a crash of the host"""
     host = with_unit(box)
     host.check_shutdown()
     assert box.show(UNIT, "NRestarts") == "0"
@@ -131,6 +164,30 @@ def unit(box: Container) -> None:
     assert host.sh("cat /mnt/aspen/files/note") == "kept"
     host.sh(f"systemctl stop {UNIT}")
     assert f"systemctl start {UNIT}" in host.sh("aspen status", check=False)
+
+
+def takeover(box: Container) -> None:
+    """reloads with good and bad options and kill -9 of the daemon, under a program; then a stop"""
+    host = with_unit(box)
+    host.hold()
+
+    def reload(options: str) -> str:
+        return f"echo ASPEN_OPTIONS={options} > {CONFIGURATION}; systemctl reload {UNIT}"
+
+    metrics = "curl -sf 127.0.0.1:9420/metrics | grep aspen"
+    host.check_stays(reload("metrics=127.0.0.1:9420"))
+    host.sh(metrics)
+    # The second mistake shows only when the successor starts, so a third daemon has the former options.
+    for options, cause in {"nosiud": "unknown option", "metrics=127.0.0.1:8200": "cannot serve"}.items():
+        host.check_stays(f"! {{ {reload(options)}; }}", is_replaced=options != "nosiud")
+        host.sh(f"journalctl --unit={UNIT} | grep 'mount.aspen: .*{cause}'; {metrics}")
+    host.check_stays(f"kill -KILL $(cat {host.state}/daemon.pid)")
+    host.sh(metrics)
+    host.check_stays("aspen restart")
+    assert box.show(UNIT, "MainPID") == host.sh(f"cat {host.state}/keeper.pid")
+    host.sh(f"systemctl stop holder {UNIT}")
+    host.check_ended()
+    assert (box.show(UNIT, "Result"), box.show(UNIT, "NRestarts")) == ("success", "0")
 
 
 def confined(box: Container) -> None:
@@ -156,10 +213,15 @@ def confined(box: Container) -> None:
 
 
 def watchdog(box: Container) -> None:
-    """an idle daemon is left alone, and one that hangs is started anew"""
+    """an idle daemon is left alone, one that hangs gets a successor, and a keeper that hangs a restart"""
     box.write(DROP_IN, "[Service]\nWatchdogSec=10s\n")
     host = with_unit(box)
+    pid = host.sh(f"cat {host.state}/daemon.pid")
     time.sleep(25)
+    assert host.sh(f"cat {host.state}/daemon.pid") == pid
+    host.hold()
+    host.check_stays(f"kill -STOP {pid}")
+    host.sh("systemctl stop holder")
     assert box.show(UNIT, "NRestarts") == "0"
     host.check_restarts("STOP")
 
@@ -197,7 +259,7 @@ def late_unit(box: Container) -> None:
 
 
 def fstab(box: Container) -> None:
-    """the printed line for fstab, with the state on such a disk; kill -9, and NAME= through mount(8)"""
+    """the printed line for fstab, with the state on such a disk; takeovers, kill -9, and NAME= in mount(8)"""
     host = Host(box, "mnt-aspen.mount", "/srv/late/state")
     line = host.printed.partition("in /etc/fstab: ")[2].splitlines()[0]
     box.write("/etc/fstab", f"{line}\n{LATE_DISK}")
@@ -205,7 +267,12 @@ def fstab(box: Container) -> None:
     box.reboot()
     host.check_serves()
     host.check_shutdown()
-    host.sh(f"kill -KILL $(cat {host.state}/daemon.pid)")
+    host.hold()
+    host.check_stays("aspen restart")
+    host.check_stays(f"kill -KILL $(cat {host.state}/daemon.pid)")
+    host.sh("systemctl stop holder app; umount /mnt/aspen")
+    host.check_ended()
+    host.sh(f"systemctl start mnt-aspen.mount; cd {host.state}; kill -KILL $(cat keeper.pid daemon.pid)")
     host.wait_until("{ aspen status || true; } | grep -q 'start one: mount /mnt/aspen$'")
     assert host.sh(f"mount /mnt/aspen 2>/dev/null; cat {SECRET}") == "hunter2"
     assert "busy" in host.sh("cd /mnt/aspen/files; ! umount /mnt/aspen")
@@ -239,7 +306,8 @@ def disasters(box: Container) -> None:
         host.wait_until("aspen status")
 
     def lose(name: str) -> None:
-        host.sh(f"kill -KILL $(cat /srv/{name}/daemon.pid); umount -l /mnt/{name}; rm -r /srv/{name}")
+        host.sh(f"cd /srv/{name}; kill -KILL $(cat keeper.pid daemon.pid)")
+        host.sh(f"umount -l /mnt/{name}; rm -r /srv/{name}")
 
     join("b", 7421)
     join("c", 7422)
@@ -299,7 +367,10 @@ def full_disk(box: Container) -> None:
 
 STEPS: dict[str, Callable[[Container], None]] = {
     step.__name__: step
-    for step in (unit, confined, watchdog, mistakes, late_unit, fstab, minority, disasters, full_disk)
+    for step in (
+        *(unit, takeover, confined, watchdog, mistakes),
+        *(late_unit, fstab, minority, disasters, full_disk),
+    )
 }
 
 
