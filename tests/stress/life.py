@@ -1,7 +1,8 @@
 """Months of use in an hour: a seeded run on real mounts of its own, on small disks, against a model.
 
-    tools/stress life [--minutes 5 | --rounds N] [--seed N] [--nodes 3] [--mode wsync|nowsync|mixed]
-                      [--episodes NAME,...] [--without NAME,...] [--wheel FILE] [--json FILE]
+    tools/stress life [--minutes 5 | --rounds N | --crashes N] [--seed N] [--nodes 3]
+                      [--mode wsync|nowsync|mixed] [--episodes NAME,...] [--without NAME,...]
+                      [--wheel FILE] [--json FILE]
 
 It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
 run, not its timing. docs/dev/stress.md is the manual.
@@ -12,15 +13,16 @@ import math
 import os
 import random
 import sys
+import zipfile
 from collections import Counter
 from functools import partial
 from pathlib import Path
 
 from tests.mount.clusters import MODES
-from tests.mount.life.run import EPISODES, Life, Report, possible
+from tests.mount.life.run import EPISODES, NEED_KEEPER, Life, Report, possible
 from tests.mount.networks import namespaces_work, without_mounts
 from tests.mount.releases import Release
-from tools.harness.figures import print_table, save
+from tools.harness.figures import print_table, print_values, save
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -31,14 +33,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     length.add_argument(
         "--rounds", type=int, help="in place of a time: so many rounds of all chosen episodes"
     )
+    length.add_argument(
+        "--crashes",
+        type=int,
+        help="in place of a time: `crash` and `handover` until so many daemons were killed",
+    )
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--nodes", type=int, choices=[1, 3, 5], default=3)
     parser.add_argument(
         "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
     )
-    parser.add_argument(
-        "--episodes", type=names, default=set(EPISODES), metavar="NAME,...", help="only these"
-    )
+    parser.add_argument("--episodes", type=names, metavar="NAME,...", help="only these")
     parser.add_argument("--without", type=names, default=set(), metavar="NAME,...", help="not these")
     parser.add_argument(
         "--wheel", type=Path, metavar="FILE", help="run this release in place of the checkout"
@@ -48,11 +53,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     parser = arguments.parser
-    chosen = possible(arguments.episodes - arguments.without, arguments.nodes)
+    episodes = arguments.episodes or (set(EPISODES) if arguments.crashes is None else NEED_KEEPER)
+    chosen = possible(episodes - arguments.without, arguments.nodes)
     if not chosen:
         parser.error("no episode is left for this number of nodes; choose others, or --nodes 3")
     if arguments.wheel and not (arguments.wheel.is_file() and arguments.wheel.suffix == ".whl"):
         parser.error(f"{arguments.wheel} is not a wheel; those of the releases are in tests/compat/")
+    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/daemon/keeper.py").exists():
+        chosen = [name for name in chosen if name not in NEED_KEEPER]
+        if not chosen:
+            parser.error("that release has no keeper; choose other episodes")
+    if arguments.crashes is not None and "crash" not in chosen:
+        parser.error("--crashes needs the episode `crash`, and a release that has a keeper")
     if os.geteuid():
         parser.error("it mounts disks and makes network namespaces; run it as root")
     enter_own_namespace()
@@ -61,14 +73,20 @@ def run(arguments: argparse.Namespace) -> int:
     release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
     try:
         life = Life(arguments.seed, nodes=arguments.nodes, mode=arguments.mode, release=release, say=say)
-        seconds = 60 * arguments.minutes if arguments.rounds is None else math.inf
-        report = life.run(chosen, seconds=seconds, rounds=arguments.rounds)
+        if arguments.crashes is not None:  # the rounds end a run whose episodes all fail before their crashes
+            report = life.run(chosen, rounds=arguments.crashes, crashes=arguments.crashes)
+        else:
+            seconds = 60 * arguments.minutes if arguments.rounds is None else math.inf
+            report = life.run(chosen, seconds=seconds, rounds=arguments.rounds)
     finally:
         if release is not None:
             release.close()
     print_table(
         f"seed {report.seed}, {report.seconds:,.0f} s, findings: {len(report.findings)}", rows_of(report)
     )
+    if report.counts:
+        in_order = sorted(report.counts.items(), key=lambda item: (":" in item[0], item[0]))
+        print_values("takeovers, and the errors that programs saw", dict(in_order))
     save(arguments, report._asdict() | {"findings": [finding._asdict() for finding in report.findings]})
     return 1 if report.findings else 0
 

@@ -29,7 +29,7 @@ def restart(world: World, rng: random.Random) -> None:
 
 
 def kill(world: World, rng: random.Random) -> None:
-    """A daemon is killed: under load with `wsync`, and with everything synced with `nowsync`."""
+    """Keeper and daemon are killed: under load with `wsync`, and with everything synced with `nowsync`."""
     world.explain(*ABSENT, r"may have been lost", r"dead mount")
     node = rng.choice(world.nodes)
     if node.is_nowsync:

@@ -11,11 +11,12 @@ import math
 import random
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from tests.mount.clusters import MODES
-from tests.mount.life import administration, files, programs, services
+from tests.mount.life import administration, files, programs, services, takeovers
 from tests.mount.life.world import World
 from tests.mount.releases import Release
 
@@ -49,9 +50,12 @@ ADMINISTRATION: Final = _by_name(
     administration.check,
     administration.backup,
     administration.replace,
+    takeovers.handover,
+    takeovers.crash,
 )
 EPISODES: Final = USE | ADMINISTRATION
 NEED_THREE_NODES: Final = frozenset({"partition", "replace"})
+NEED_KEEPER: Final = frozenset({"handover", "crash"})
 
 
 class Finding(NamedTuple):
@@ -67,6 +71,7 @@ class Report(NamedTuple):
     clusters: int
     episodes: dict[str, list[float]]  # the seconds that each run of an episode took
     findings: list[Finding]
+    counts: dict[str, int]  # of takeovers, and of the errors that programs saw in them
 
 
 def possible(chosen: Collection[str], nodes: int) -> list[str]:
@@ -106,15 +111,23 @@ class Life:
         self._world: World | None = None
         self._clusters, self._step, self._episode, self._mode = 0, 0, "", ""
         self._findings: list[Finding] = []
+        self._counts: Counter[str] = Counter()
 
-    def run(self, chosen: Collection[str], *, seconds: float = math.inf, rounds: int | None = None) -> Report:
-        """Begins episodes until the time or the rounds are over. It leaves nothing behind."""
+    def run(
+        self,
+        chosen: Collection[str],
+        *,
+        seconds: float = math.inf,
+        rounds: int | None = None,
+        crashes: float = math.inf,
+    ) -> Report:
+        """Begins episodes until the time, the rounds or the crashes are over. It leaves nothing behind."""
         begun = time.monotonic()
         durations: dict[str, list[float]] = {}
         try:
             for step, name in enumerate(schedule(self._seed, possible(chosen, self._nodes), rounds), 1):
                 started = time.monotonic()
-                if started - begun >= seconds:
+                if started - begun >= seconds or self._counts[takeovers.CRASHES] >= crashes:
                     break
                 self._step, self._episode = step, name
                 self._play(random.Random(f"{self._seed} {step}"))
@@ -122,9 +135,8 @@ class Life:
                 self._say(f"{step:4} {name:10} {durations[name][-1]:6.1f} s")
         finally:
             self._end_cluster()
-        return Report(
-            self._seed, round(time.monotonic() - begun, 1), self._clusters, durations, self._findings
-        )
+        took_s = round(time.monotonic() - begun, 1)
+        return Report(self._seed, took_s, self._clusters, durations, self._findings, dict(self._counts))
 
     def _play(self, rng: random.Random) -> None:
         try:
@@ -145,7 +157,7 @@ class Life:
         self._mode = self._modes[(self._seed + self._clusters) % len(self._modes)]
         self._clusters += 1
         self._say(f"a new cluster: nodes={self._nodes} mode={self._mode}")
-        self._world = World(self._nodes, self._mode, self._release, self._report)
+        self._world = World(self._nodes, self._mode, self._release, self._report, self._counts)
         self._world.start()
         return self._world
 

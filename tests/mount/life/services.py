@@ -73,11 +73,7 @@ def queue(world: World, rng: random.Random) -> None:
 def rotate(world: World, rng: random.Random) -> None:
     """Secrets are written, their key is rotated twice while the cluster is at work, and all hosts restart."""
     node = rng.choice(world.nodes)
-    if not world.shares:
-        made = json.loads(node.aspen("secrets", "init", "--shares", "1", "--threshold", "1", "--json"))
-        world.shares = next(value for value in made.values() if isinstance(value, list))
-        for other in world.nodes:
-            world.unseal(other)
+    world.init_secrets(node)
     changed = rng.sample(range(SECRETS), SECRETS // 10) if world.secrets else range(SECRETS)
     values = [(f"app/{number}", rng.randbytes(12).hex()) for number in changed]
 

@@ -9,7 +9,7 @@ from tests.mount.life.run import EPISODES, Life
 from tests.sizes import sized
 
 SEED = 4
-SLOW = {"trickle", "idle", "rotate", "fill"}  # each takes up to a minute by itself
+SLOW = {"trickle", "idle", "rotate", "fill", "handover", "crash"}  # each takes up to a minute by itself
 
 
 @pytest.mark.timeout(900)  # the episode that is under way at the end is finished

@@ -1,8 +1,8 @@
 """One cluster of `tools/stress life`, from its first mount to its end, and the model of what it holds.
 
 Belongs here: the nodes on their small disks, the model of every tree, the comparison of both, the logs.
-Not here: the episodes (`files.py`, `programs.py`, `services.py`, `administration.py`), their order
-(`run.py`).
+Not here: the episodes (`files.py`, `programs.py`, `services.py`, `administration.py`,
+`takeovers.py`), their order (`run.py`).
 
 An episode leaves lasting data only through the model. Everything else goes into a `scratch` directory.
 """
@@ -15,6 +15,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -55,9 +56,18 @@ class GitFailed(Broken):
 class World:
     """A cluster and its model. Close it, whatever happens."""
 
-    def __init__(self, nodes: int, mode: str, release: Release | None, report: Callable[[str], None]) -> None:
-        """`report` receives each finding after which the cluster can go on."""
-        self.release, self.report = release, report
+    def __init__(
+        self,
+        nodes: int,
+        mode: str,
+        release: Release | None,
+        report: Callable[[str], None],
+        counts: Counter[str],
+    ) -> None:
+        """`report` receives each finding after which the cluster can go on. `counts` receives the takeovers,
+        and the errors that programs saw in them.
+        """
+        self.release, self.report, self.counts = release, report, counts
         self.cluster = Cluster(nodes, mode=mode, deadline_s=EPISODE_S)
         self.nodes = list(self.cluster)
         self.workers = [Model() for _ in range(WORKERS)]  # of the processes of `load.py`
@@ -132,6 +142,14 @@ class World:
             self.unseal(node)
         self.cluster.acknowledge_losses()
         self.cluster.wait_healthy(PATIENCE_S)
+
+    def init_secrets(self, node: Node) -> None:
+        """Makes the secrets unless they exist, and opens them on every node."""
+        if not self.shares:
+            made = json.loads(node.aspen("secrets", "init", "--shares", "1", "--threshold", "1", "--json"))
+            self.shares = next(value for value in made.values() if isinstance(value, list))
+            for other in self.nodes:
+                self.unseal(other)
 
     def unseal(self, mount: Mount) -> None:
         if self.shares:
