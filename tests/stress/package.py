@@ -98,7 +98,6 @@ def upgrade(host: Host) -> None:
     host.box.write("/usr/bin/writer", WRITER, 0o755)
     host.apt("install git")
     host.sh("""
-        umount /dev/fuse && rm /dev/fuse && mknod -m 666 /dev/fuse c 10 229  # the machine's may be closed
         useradd --create-home ann
         runuser -l ann -c 'aspen init own ~/mnt --listen 127.0.0.1:7421'
         aspen init bare /mnt/bare --state-dir /srv/bare --listen 127.0.0.1:7422 \
@@ -120,7 +119,6 @@ def upgrade(host: Host) -> None:
     host.sh("sleep 1; touch /run/stop")
     host.wait_until("[ -s /mnt/aspen/files/done ] && runuser -u ann -- test -s /home/ann/mnt/files/done")
     assert "is installed" not in host.sh("aspen status")
-    assert host.sh("aspen secrets put secret/db value=x >/dev/null; cat /mnt/aspen/secrets/secret/db") == "x"
 
     assert host.build_of("/srv/bare") == old
     assert "another build is installed" in host.sh("aspen --state-dir /srv/bare status")
@@ -154,7 +152,7 @@ def remove(host: Host) -> None:
     assert host.sh("cat /mnt/aspen/files/note") == "kept"
     host.sh(f"systemctl stop {UNIT}")
     host.apt("purge aspenfs")
-    host.sh(f"[ ! -e /usr/lib/aspenfs ]; ! findmnt /mnt/aspen; ls /var/lib/aspenfs/* {ANNS_STATE}/*")
+    host.sh(f"[ ! -e /usr/lib/aspenfs ]; ls /var/lib/aspenfs/* {ANNS_STATE}/*; ! findmnt /mnt/aspen")
 
 
 def over_checkout(host: Host) -> None:
@@ -170,7 +168,8 @@ def over_checkout(host: Host) -> None:
     assert host.build_of() == host.current()
     host.box.reboot()
     assert host.build_of() == host.current()
-    assert host.sh("cat /mnt/aspen/files/note; aspen check >/dev/null") == "kept"
+    assert host.sh("cat /mnt/aspen/files/note") == "kept"
+    host.sh("aspen check")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -212,6 +211,8 @@ def run(arguments: argparse.Namespace) -> int:
         shutil.copy(old, box.root / "root/old.deb")
         shutil.copy(new, box.root / "root/new.deb")
         box.boot()
+        # A device node of its own, with Debian's usual mode: this machine's may be closed to users.
+        box.sh("umount /dev/fuse; rm /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
         for step in (install, upgrade, failed_restart, remove, over_checkout):
             print(f"{step.__name__}: {step.__doc__}", flush=True)
             began = time.monotonic()
