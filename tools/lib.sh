@@ -192,15 +192,15 @@ cluster_name() {
 found = identity.read(pathlib.Path(sys.argv[1])); print(found.name if found else "")' "$1"
 }
 
-# is_daemon PID: whether it is alive and ours; a pid file may name a process that came later.
-is_daemon() {
-    [ -n "$1" ] && tr '\0' ' ' 2>/dev/null <"/proc/$1/cmdline" | grep -q 'aspenfs\.cli\.daemon'
+# is_running PID: whether it is a daemon or a keeper that is alive; a pid file may name a process that came later.
+is_running() {
+    [ -n "$1" ] && tr '\0' ' ' 2>/dev/null <"/proc/$1/cmdline" | grep -qE 'aspenfs\.cli\.(daemon|keeper)'
 }
 
 # wait_for_end PID SECONDS
 wait_for_end() {
     local deadline=$((SECONDS + $2))
-    while is_daemon "$1"; do
+    while is_running "$1"; do
         if [ $SECONDS -ge $deadline ]; then return 1; fi
         sleep 0.1
     done

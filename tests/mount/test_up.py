@@ -1,12 +1,13 @@
 """`tools/up` and `tools/down`, as newcomers use them."""
 
 import os
+import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import ROOT, Mount
+from tests.mount.mounting import ROOT, Mount, alive, find_keeper, read_pid
 
 
 @pytest.mark.usefixtures("unforked")  # tools/up recognizes a daemon by its command line
@@ -30,14 +31,22 @@ def test_a_node_comes_back_where_it_was_mounted(tmp_path: Path) -> None:
     try:
         mount.start()
         place = f"demo is mounted on {mount.mountpoint}"
-        assert f"{place} already\n" in tool("up")
-        mount.kill()
+        keeper = find_keeper(mount.state)
+        os.utime(mount.state / "daemon.pid", (0, 0))  # the checkout has changed since
+        with open(mount.mountpoint / "files/f", "wb", buffering=0) as file:
+            assert f"{place} already\n" in tool("up")
+            file.write(b"still open")
+        successor = read_pid(mount.state / "daemon.pid")
+        assert successor != mount.pid
+        assert "restart" not in tool("up")
+        os.kill(successor, signal.SIGSTOP)
+        tool("down", "--kill")
+        assert (alive(keeper), alive(successor), mount.is_mounted()) == (False, False, False)
+        mount.start().kill()
         assert f"{place} (" in tool("up")
         assert f"unmounted {mount.mountpoint}\n" in tool("down")
         assert f"{place} (" in tool("up")
         tool("down", "--purge")
         assert not mount.state.exists()
     finally:
-        if (mount.state / "daemon.pid").exists():
-            mount.pid = int((mount.state / "daemon.pid").read_text())
         mount.close()
