@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cli.mount import main, user_allow_other
-from aspenfs.daemon.readiness import READY_FD_VARIABLE
+from aspenfs.daemon.readiness import OPTIONS_VARIABLE
 from aspenfs.daemon.state_lock import StateLock
 from aspenfs.fuse import mounts
 from aspenfs.host import identity
@@ -150,7 +150,7 @@ def test_daemon_that_dies_at_its_start_is_reported_with_the_end_of_its_log(
 ) -> None:
     # Python runs this in every process, so it ends the daemon before it can say anything.
     (tmp_path / "sitecustomize.py").write_text(
-        f"import os, sys\nif {READY_FD_VARIABLE!r} in os.environ:\n"
+        f"import os, sys\nif {OPTIONS_VARIABLE!r} in os.environ:\n"
         "    sys.stderr.write('the sky fell\\n'); sys.stderr.flush(); os._exit(7)\n"
     )
     done = place.mount("demo", str(place.mountpoint), PYTHONPATH=str(tmp_path))

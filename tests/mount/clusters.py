@@ -26,7 +26,7 @@ from aspenfs.console.client import ControlClient
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from tests.mount.forking import forked
-from tests.mount.mounting import BIN, Mount, alive, kill_keeper, read_pid, wait_for
+from tests.mount.mounting import BIN, Mount, alive, kill_with_keeper, send, wait_for
 from tests.mount.networks import Network, usable_network
 
 NAME: Final = "demo"
@@ -198,10 +198,9 @@ class Node(Mount):
         """SIGKILL for keeper and daemon, also for one that is stopped; the mount stays behind, dead, or
         waiting for `start` to free it. A thread that waits for a slow disk has time to end."""
         self.paused = False
-        if kill_keeper(self.state) and self.pid:
-            self.pid = read_pid(self.state / "daemon.pid") or self.pid  # it may be a successor
+        self.pid = kill_with_keeper(self.state) or self.pid
         if self.pid and alive(self.pid):
-            os.kill(self.pid, signal.SIGKILL)
+            send(self.pid, signal.SIGKILL)
             wait_for(lambda: not alive(self.pid), DYING_S)
 
     def pause(self) -> None:

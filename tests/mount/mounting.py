@@ -100,19 +100,18 @@ class Mount:
                 abort.write_text("1")
 
     def stop(self) -> None:
-        """umount, and the daemon's own end; what is not accepted within 30 s is a failure."""
+        """umount, and the end of daemon and keeper; what is not accepted within 30 s is a failure."""
+        keeper = find_keeper(self.state)
         subprocess.run(["umount", str(self.mountpoint)], check=True, capture_output=True, timeout=30)
         assert wait_for(lambda: not alive(self.pid), 30), "the daemon did not end after umount"
+        assert wait_for(lambda: not alive(keeper), 30), "the keeper did not end after umount"
         self.pid = 0
 
     def kill(self) -> None:
         """SIGKILL for keeper and daemon, as on a lost host; the mount stays behind, dead."""
-        had_keeper = kill_keeper(self.state)
-        if had_keeper and self.pid:
-            self.pid = read_pid(self.state / "daemon.pid") or self.pid  # it may be a successor
+        self.pid = kill_with_keeper(self.state) or self.pid
         if self.pid and alive(self.pid):
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, signal.SIGKILL)
+            send(self.pid, signal.SIGKILL)
             assert self.has_ended()
 
     def restart(self, *arguments: str) -> None:
@@ -212,16 +211,54 @@ def read_pid(path: Path) -> int:
     return 0
 
 
-def kill_keeper(state: Path) -> bool:
-    """SIGKILL for the keeper of a state directory, so that no successor follows its daemon. Returns whether
-    there was one."""
+def find_keeper(state: Path) -> int:
+    """The pid of the keeper of a state directory; 0 if it has none. The pid files may be stale, or copies."""
     pid = read_pid(state / "keeper.pid")
     with suppress(OSError):
-        if pid and os.fsencode(state) in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
-            os.kill(pid, signal.SIGKILL)
-            assert wait_for(lambda: not alive(pid), 10)
-            return True
-    return False
+        lock = (state / "lock").stat()
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                if os.path.samestat(descriptor.stat(), lock):
+                    return pid
+    with suppress(OSError):  # until its first daemon serves, it has neither that file nor the lock
+        status = Path(f"/proc/{read_pid(state / 'daemon.pid')}/stat").read_text()
+        parent = int(status.rsplit(")", 1)[1].split()[1])
+        if Path(f"/proc/{parent}/cmdline").read_text().endswith(f"aspenfs.cli.keeper\0{state}\0"):
+            return parent
+    return 0
+
+
+def kill_keeper(state: Path) -> bool:
+    """SIGKILL for the keeper of a state directory alone. Returns whether there was one."""
+    if keeper := find_keeper(state):
+        send(keeper, signal.SIGKILL)
+        assert wait_for(lambda: not alive(keeper), 60), "the keeper does not end"
+    return bool(keeper)
+
+
+def kill_with_keeper(state: Path) -> int:
+    """SIGKILL for the keeper of a state directory and for its daemons. Returns the pid in `daemon.pid`, whose
+    process may still be ending; 0 if there is no keeper, and then nothing is killed.
+
+    The keeper is stopped first and killed last, so neither sees the other end: the keeper would start a
+    successor, and the daemon would log a warning or, in the foreground, end in order.
+    """
+    if not (keeper := find_keeper(state)):
+        return 0
+    send(keeper, signal.SIGSTOP)
+    daemons = [read_pid(state / "daemon.pid")]
+    with suppress(OSError):  # a successor may not have written that file yet
+        daemons += map(int, Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split())
+    for pid in filter(None, (*daemons, keeper)):
+        send(pid, signal.SIGKILL)
+    assert wait_for(lambda: not alive(keeper), 60), "the keeper does not end"
+    return read_pid(state / "daemon.pid") or daemons[0]
+
+
+def send(pid: int, number: signal.Signals) -> None:
+    """Sends a signal to a process that may have ended."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
 
 
 def alive(pid: int) -> bool:

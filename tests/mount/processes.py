@@ -1,4 +1,4 @@
-"""A daemon in the foreground under a service manager of ours, which sees what it says and how it ends."""
+"""A mount in the foreground under a service manager of ours, which sees what it says and how it ends."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ class Service:
             stderr=subprocess.PIPE,
             text=True,
         )
-        mount.pid = self.process.pid  # mount.aspen becomes the daemon
+        mount.pid = self.process.pid  # mount.aspen becomes the keeper, or with `nokeeper` the daemon
         mount.extend()
 
     def hear(self) -> dict[str, str]:

@@ -22,7 +22,7 @@ import pytest
 from aspenfs.cluster.peers.settings import host_name
 from tests.mount.copying import copy_file_range
 from tests.mount.forking import UNFORKED, forked
-from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
+from tests.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid, wait_for
 from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
@@ -67,23 +67,30 @@ def mount_aspen(mount: Mount, *arguments: str) -> subprocess.CompletedProcess[st
 
 def test_sigterm_unmounts_flushes_and_exits_with_0(unmounted: Mount) -> None:
     service = Service(unmounted)
-    assert service.hear()["READY"] == "1"
+    assert service.hear() == {"READY": "1", "STATUS": "mounted"}
+    assert find_keeper(unmounted.state) == service.process.pid
     (unmounted.mountpoint / "files" / "f").write_bytes(b"x" * 100_000)
     (unmounted.mountpoint / "kv" / "k").write_bytes(b"v")
-    code, log = service.end()
+    service.process.send_signal(signal.SIGTERM)
+    assert service.hear() == {"STOPPING": "1"}
+    code, log = service.wait()
     assert code == 0, log
     assert not unmounted.is_mounted()
     assert not list(unmounted.mountpoint.iterdir())
-    assert not (unmounted.state / "daemon.pid").exists()
+    assert not {"daemon.pid", "keeper.pid", "keeper"} & set(os.listdir(unmounted.state))
     assert "Traceback" not in log
     unmounted.start()
     assert (unmounted.mountpoint / "files" / "f").read_bytes() == b"x" * 100_000
     assert (unmounted.mountpoint / "kv" / "k").read_bytes() == b"v"
 
 
-def test_sigint_in_the_foreground_is_a_regular_end(unmounted: Mount) -> None:
-    service = Service(unmounted)
-    service.hear()
+def test_in_the_foreground_the_keeper_feeds_the_watchdog_and_sigint_is_a_regular_end(
+    unmounted: Mount,
+) -> None:
+    service = Service(unmounted, WATCHDOG_USEC="8000000")
+    heard: set[str] = set()
+    while not heard >= {"READY", "WATCHDOG"}:
+        heard |= service.hear().keys()
     code, log = service.end(signal.SIGINT)
     assert code == 0, log
     assert not unmounted.is_mounted()
@@ -140,9 +147,10 @@ def test_after_a_lazy_umount_open_files_work_until_the_last_is_closed(own_mount:
 # --- starting ---
 
 
-def test_systemd_is_told_ready_when_the_mount_answers_and_stopping_at_the_end(unmounted: Mount) -> None:
-    service = Service(unmounted)
+def test_without_a_keeper_the_daemon_tells_systemd_when_it_is_ready_and_stopping(unmounted: Mount) -> None:
+    service = Service(unmounted, "nokeeper")
     assert service.hear() == {"READY": "1", "STATUS": "mounted"}
+    assert read_pid(unmounted.state / "daemon.pid") == service.process.pid
     assert set(os.listdir(unmounted.mountpoint)) == {"cluster", "files", "forge", "kv", "secrets", "topics"}
     service.process.send_signal(signal.SIGTERM)
     assert service.hear() == {"STOPPING": "1"}
@@ -156,7 +164,8 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
     helper.symlink_to(BIN / "mount.aspen")
     subprocess.run([helper, unmounted.mountpoint, "-t", "fuse.aspen"], check=True, timeout=60)
     assert "the daemon ends" in unmounted.new_log()
-    service = Service(unmounted, WATCHDOG_USEC="200000")
+    # A keeper would kill a daemon that a busy machine holds up for so short a time.
+    service = Service(unmounted, "nokeeper", WATCHDOG_USEC="200000")
     assert any("READY" in service.hear() for _ in range(2_000))
     assert service.hear() == {"WATCHDOG": "1"}
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
@@ -172,8 +181,7 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
 def test_a_failed_start_in_the_foreground_tells_systemd_and_stderr_why(
     own_mount: Mount, unmounted: Mount
 ) -> None:
-    unmounted.state = own_mount.state
-    service = Service(unmounted)
+    service = Service(unmounted, f"state_dir={own_mount.state}")
     status = service.hear()["STATUS"]
     code, text = service.wait()
     unmounted.pid = 0

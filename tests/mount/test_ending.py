@@ -70,7 +70,7 @@ def test_who_still_has_the_mount_after_umount_is_named(own_mount: Mount) -> None
     own_mount.start()
 
 
-def test_systemd_starts_a_daemon_again_that_a_bug_has_ended() -> None:
+def test_systemd_starts_a_daemon_without_a_keeper_again_that_a_bug_has_ended() -> None:
     """The unit does not where a start has failed in a way that another one does not mend."""
     (line,) = [
         line
@@ -82,7 +82,7 @@ def test_systemd_starts_a_daemon_again_that_a_bug_has_ended() -> None:
     bug = mount.base / "bug"
     mount.environment |= {BUG: str(bug), "PYTHONPATH": f"{ROOT}/tests/mount/broken:{ROOT}"}
     try:
-        service = Service(mount)
+        service = Service(mount, "nokeeper")
         assert service.hear()["READY"] == "1"
         bug.touch()
         code, text = service.wait()

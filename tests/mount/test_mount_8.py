@@ -61,7 +61,7 @@ def test_remount_changes_what_the_kernel_decides_and_refuses_the_rest(shell: She
     assert told[0] == "ro,nosuid,nodev,relatime"
     assert told[1].endswith("Read-only file system")
     assert told[2] == "rw,nosuid,nodev,noexec,relatime"
-    assert "consistency cannot be changed while" in told[3]
+    assert "consistency cannot be changed by a remount: run `aspen restart -o OPTION`" in told[3]
     assert told[4:] == ["1"]
 
 

@@ -1,9 +1,9 @@
 """Rounds of load, kill -9, recovery and comparison, for `test_kill.py` and `tools/stress torture`.
 
 A round: workers change the tree, each its own part of it (some in directories that all share); at a random
-point the daemon is killed; sometimes the next daemon is killed too while it recovers; `aspen check
---offline`; mount; every worker's part must be in the state after its last acknowledged operation, or the
-one that was under way must be there as a whole; `aspen check`.
+point the daemon is killed with its keeper; sometimes the next daemon is killed too while it recovers; `aspen
+check --offline`; mount; every worker's part must be in the state after its last acknowledged operation, or
+the one that was under way must be there as a whole; `aspen check`.
 """
 
 import contextlib
@@ -67,9 +67,11 @@ class Torture:
         jobs = self._jobs(base)
         processes = [self._start(base, job) for job in jobs]
         self._wait_for_load(jobs, processes)
-        os.kill(self.mount.pid, end)
-        killed = end == signal.SIGKILL
-        if not (self.mount.has_ended() if killed else wait_for(lambda: not alive(self.mount.pid), WAIT_S)):
+        if end == signal.SIGKILL:
+            self.mount.kill()
+        else:
+            os.kill(self.mount.pid, end)
+        if not wait_for(lambda: not alive(self.mount.pid), WAIT_S):
             raise Damaged(f"the daemon does not end in round {self.number}")
         Path(jobs[0].stop).touch()
         starts_killed = 0

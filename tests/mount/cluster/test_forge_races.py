@@ -6,7 +6,6 @@ length of the chain at the end is the number of changes that succeeded.
 """
 
 import os
-import signal
 import subprocess
 from pathlib import Path
 
@@ -99,9 +98,8 @@ def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Pat
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
             assert holder.stdout is not None
             assert holder.stdout.readline() == b"locked\n"
-            os.kill(third.pid, signal.SIGKILL)
+            third.kill()
             grows(cluster, writers, STEP)
-        third.kill()
         third.start()
         cluster.wait_healthy()
     finally:

@@ -33,6 +33,7 @@ def type_in(node: Node, home: Path, port: int, command: str, expected: str) -> N
     places = {
         "/mnt/aspen": node.mountpoint,
         "/etc/aspenfs": node.base,
+        "/var/lib/aspenfs": node.state,
         "/usr/local/bin": home,
         ":7421": f":{port}",
     }

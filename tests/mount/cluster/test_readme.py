@@ -7,7 +7,6 @@ Where namespaces are not allowed all run on this one, and paths and addresses ar
 import os
 import re
 import shutil
-import signal
 import subprocess
 import tempfile
 import time
@@ -18,7 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.features.forge.gits import PLAIN
-from tests.mount.mounting import BIN, ROOT, alive, wait_for
+from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper, wait_for
 from tests.mount.networks import PORT, HostNetwork, Network, usable_network
 
 pytestmark = pytest.mark.mount
@@ -103,11 +102,9 @@ class Place:
         return printed.replace(self.network.advertise(self.number), f"host:{PORT}")
 
     def close(self) -> None:
-        """Ends the daemon; the mount goes with the host, or is taken away."""
-        pid = self.state / "daemon.pid"
-        if pid.exists() and alive(number := int(pid.read_text())):
-            os.kill(number, signal.SIGKILL)
-            assert wait_for(lambda: not alive(number), COMMAND_S)
+        """Ends keeper and daemon; the mount goes with the host, or is taken away."""
+        pid = kill_with_keeper(self.state)
+        assert wait_for(lambda: not alive(pid), COMMAND_S)
         if not self.own:
             while f" {self.base}/mnt " in Path("/proc/self/mountinfo").read_text():
                 subprocess.run(["umount", "-l", f"{self.base}/mnt"], check=True, timeout=COMMAND_S)

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from aspenfs import errors
 from aspenfs.console.client import ControlClient
 from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import find_keeper
 from tests.mount.needles import Needles
 
 COUNT = 1_000
@@ -187,7 +188,7 @@ def shown(cluster: Cluster) -> Iterator[tuple[str, bytes]]:
     for node in cluster:
         children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
         assert children, f"{node} has no process with keys"
-        for pid in (str(node.pid), *children):
+        for pid in (find_keeper(node.state), node.pid, *children):
             for name in ("environ", "cmdline"):
                 yield f"{node} {pid} {name}", Path(f"/proc/{pid}/{name}").read_bytes()
 

@@ -96,7 +96,7 @@ def test_session_of_the_documentation_loses_no_job_when_a_worker_and_the_leader_
     with ExitStack() as stack:
         shells = {name: stack.enter_context(shell(node)) for name, node in hosts.items()}
         for host, command, expected in steps:
-            if "daemon.pid" in command:
+            if "{keeper,daemon}.pid" in command:
                 hosts[host].kill()
             else:
                 assert typed(shells[host], command) == expected, command

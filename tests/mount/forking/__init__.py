@@ -1,4 +1,4 @@
-"""Starts `aspen`, `mount.aspen` and the daemon by a fork of a process that has imported them already.
+"""Starts `aspen`, `mount.aspen`, keeper and daemon by a fork of a process that has imported them already.
 
 Imports take four fifths of the CPU time of a daemon's start, and nearly all of a command's. The commands that
 `Mount` and `Node` run for a test therefore go through `client.py` to `server.py`. A forked program has the

@@ -100,8 +100,9 @@ def run(connection: socket.socket) -> None:
 
 def serve() -> None:
     listener = socket.socket(fileno=os.dup(0))
-    daemon = [*CLIENT, listener.getsockname(), "aspenfs.cli.daemon"]
-    mount._daemon_command = lambda: daemon
+    client = [*CLIENT, listener.getsockname()]
+    mount._daemon_command = lambda: [*client, "aspenfs.cli.daemon"]
+    mount._keeper_command = lambda: [*client, "aspenfs.cli.keeper"]
     gc.disable()
     import_all(aspenfs)
     gc.freeze()

@@ -66,5 +66,5 @@ def _trace(path: str) -> None:
     KernelSync.start = traced_start  # type: ignore[method-assign]
 
 
-if os.environ.get("ASPEN_TORN_TRACE"):
+if os.environ.get("ASPEN_TORN_TRACE") and "ASPEN_KEEPER_PLAN" not in os.environ:  # a keeper writes no state
     _trace(os.environ["ASPEN_TORN_TRACE"])
