@@ -12,7 +12,7 @@ With a ledger, the counts and the meaning of each number are recorded there for 
 """
 
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
@@ -96,6 +96,9 @@ class _TreeMount(Mount):
     def inherited_handles(self) -> Mapping[int, int]:
         inodes = ((fh, record[0]) for fh, record in self._inodes.handle_records.items())
         return {fh: inode & INO_MASK for fh, inode in inodes if inode & ~INO_MASK == self.base}
+
+    def all_inherited_handles(self) -> Collection[int]:
+        return set(self._inodes.handle_records)
 
     def inode_changed(self, ino: int) -> None:
         self._inodes.describe_again(self.base | ino)

@@ -4,7 +4,7 @@
 inode numbers are the tree's own.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from aspenfs.vfs.tree import OpenFile
@@ -53,6 +53,10 @@ class Mount:
     def inherited_handles(self) -> Mapping[int, int]:
         """Returns the inode of each handle that is open in this tree. For `Tree.adopt`."""
         return {}
+
+    def all_inherited_handles(self) -> Collection[int]:
+        """Returns the handles that are open in any tree. For `Tree.adopt`."""
+        return ()
 
     def inode_changed(self, ino: int) -> None:
         """Records `Tree.describe` of an inode again. Call it when the result changes, as by a rename."""

@@ -440,7 +440,7 @@ class FilesTree(Tree):
         handles = self.mount.inherited_handles()
         self.gate.take_over()
         self.orphans.take_over(set(handles.values()).__contains__)
-        self.locks.take_over(handles)
+        self.locks.take_over(self.mount.all_inherited_handles())  # it has those of kv/ too
         for ino in [ino for ino in self.stats.deleted if not self.mount.knows(ino)]:
             self.stats.forget(ino)
 
