@@ -24,7 +24,7 @@ from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTime
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.permissions import in_group
-from aspenfs.vfs.tree import Attr, NeverThere, SetAttr
+from aspenfs.vfs.tree import Attr, Caller, NeverThere, NumberedCaller, SetAttr
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +43,11 @@ CREATE_FLAGS_AT: Final = 128 + OPEN_FLAGS_AT  # behind the entry (fuse_entry_out
 FOPEN_KEEP_CACHE, FOPEN_CACHE_DIR = 1 << 1, 1 << 3
 FOPEN_NONSEEKABLE, FOPEN_STREAM = 1 << 2, 1 << 4
 FOPEN_NOFLUSH: Final = 1 << 5  # Linux 5.16; older kernels pass over it
+
+
+def _numbered(caller: Caller) -> Caller:
+    """Adds the number of the current request. Call it before the handler first suspends."""
+    return NumberedCaller(caller.uid, caller.gid, caller.pid, caller.umask, tap.unique())
 
 
 class AttributeOverrides(NamedTuple):
@@ -174,7 +179,7 @@ class Operations(pyfuse3.Operations):
         )
         if fh is not None and fields.update_size:
             self.fs.file(fh).check_locks()
-        tree, after = await self.fs.setattr(inode, wanted, ctx, by_path=fh is None)
+        tree, after = await self.fs.setattr(inode, wanted, _numbered(ctx), by_path=fh is None)
         await self._done(inode)
         return self.attributes(inode, tree, after)
 
@@ -279,7 +284,7 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         request = tap.unique()
-        fh, target, keep = await self.fs.open(inode, flags, ctx)
+        fh, target, keep = await self.fs.open(inode, flags, _numbered(ctx) if flags & os.O_TRUNC else ctx)
         reads = flags & os.O_ACCMODE == os.O_RDONLY and not self.fs.may_have_locks(inode)
         if target.endless:
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_NONSEEKABLE | FOPEN_STREAM)
@@ -323,7 +328,7 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         file = self.fs.file(fh)
-        syncs = self.show.sync
+        file.request, syncs = tap.unique(), self.show.sync
         _, _, _, flags, _, open_flags = tap.arguments(WRITE_IN)
         mapped, unprivileged = bool(flags & WRITE_CACHE), bool(flags & WRITE_KILL_SUIDGID or tap.header().uid)
         if not mapped:
@@ -441,7 +446,7 @@ class Operations(pyfuse3.Operations):
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         if name.startswith(b"system.") and not self.enable_acl:
             raise errors.NotSupported("access control lists need -o acl: the kernel would not check them")
-        await self.fs.setxattr(inode, name, value, ctx)
+        await self.fs.setxattr(inode, name, value, _numbered(ctx))
         await self._done(inode)
 
     @errors_to_errno

@@ -67,6 +67,23 @@ class Caller(Protocol):
     def umask(self) -> int: ...
 
 
+class NumberedCaller(NamedTuple):
+    """A `Caller` with the kernel's number for its request, which is the same if a successor repeats it. Trees
+    get one for SETATTR, SETXATTR and an OPEN with O_TRUNC.
+    """
+
+    uid: int
+    gid: int
+    pid: int
+    umask: int
+    request: int
+
+
+def request_of(caller: Caller | None) -> int:
+    """Returns the number of a caller's request, or 0 if it is unknown."""
+    return caller.request if isinstance(caller, NumberedCaller) else 0
+
+
 class Usage(NamedTuple):
     """The statfs(2) figures of a tree's storage: total and free blocks and inodes."""
 
@@ -137,6 +154,7 @@ class OpenFile:
     is_local = False  # without locks, and no write waits for other nodes: close(2) needs no `flush`
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
     handle = 0  # the kernel's number for it; the mount sets it
+    request = 0  # the kernel's number for the last write, as in `NumberedCaller`
 
     def describe(self) -> Any:
         """Returns what `Tree.reopen` needs to go on with this open file in the daemon's successor, as a value

@@ -3,11 +3,16 @@
 A file's number is derived from its key's creation, so it is the same on every host and after a restart. A
 renamed file keeps its number for as long as the kernel holds the inode. Directories are prefixes and have no
 creation, so their numbers come from a local counter.
+
+The table also describes its inodes for the daemon's successor, and adopts those of the previous daemon.
 """
 
 from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 
 from aspenfs.features.kv.tree.attributes import is_symlink
+from aspenfs.features.kv.tree.paths import name_bytes_min
 from aspenfs.kv.types import Record
 
 ROOT = 1
@@ -19,15 +24,27 @@ _ORDINAL_BITS = 7  # TXN_OPS_MAX keys can be created by one transaction
 class FileInode:
     """A file of kv/: one key from its creation to its deletion, and after that its last content."""
 
-    __slots__ = ("created", "ino", "key", "locked_as", "orphan", "symlink")
+    __slots__ = ("created", "ino", "key", "locked_as", "orphan", "target")
 
-    def __init__(self, number: int, key: bytes, created: int, symlink: bool) -> None:
+    def __init__(self, number: int, key: bytes | None, created: int, target: bytes | None) -> None:
         self.ino = number
-        self.key: bytes | None = key  # None: gone from the store
+        self.key = key  # None: gone from the store
         self.created = created  # revision; tells this file from a later one under the same key
-        self.symlink = symlink
+        self.target = target  # of a symbolic link; the kernel keeps it, so another one is another inode
         self.orphan: Record | None = None  # content of an unlinked file that may still be open
         self.locked_as = 0  # the number that identifies it to the lock manager, see `locks.py`
+
+    @property
+    def symlink(self) -> bool:
+        return self.target is not None
+
+    def matches(self, record: Record) -> bool:
+        """Whether a record of its key is a version of this file, and not of another one."""
+        return record.create_revision == self.created and _target(record) == self.target
+
+
+def _target(record: Record) -> bytes | None:
+    return record.value if is_symlink(record) else None
 
 
 class DirectoryInode:
@@ -44,6 +61,8 @@ class DirectoryInode:
 
 
 Inode = FileInode | DirectoryInode
+# A directory's prefix, or a file's key, `created`, `target` and `locked_as`.
+Description = bytes | tuple[bytes | None, int, bytes | None, int]
 
 
 def creation(record: Record) -> int:
@@ -53,10 +72,12 @@ def creation(record: Record) -> int:
 
 class KeyInodes:
     """The inode table of kv/. A file whose creation number is already in use gets a number from the counter
-    instead.
+    instead. `changed` gets the number of each inode for which `describe` has a new result.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, changed: Callable[[int], None] = lambda ino: None) -> None:
+        self._changed = changed
+        self._changing: list[tuple[Collection[bytes], Collection[bytes]]] = []  # keys and prefixes
         self.root = DirectoryInode(ROOT, b"", 0)
         self.by_ino: dict[int, Inode] = {ROOT: self.root}
         self.files: dict[bytes, FileInode] = {}  # by key in the store
@@ -69,15 +90,14 @@ class KeyInodes:
         the key.
         """
         inode = self.files.get(key)
-        symlink = is_symlink(record)
         if inode is not None:
-            if inode.created == record.create_revision and inode.symlink is symlink:
+            if inode.matches(record):
                 return inode
-            inode.key = None
+            self.detach(inode)
         number = creation(record)
         if number in self.by_ino:
             number = self._count()
-        inode = FileInode(number, key, record.create_revision, symlink)
+        inode = FileInode(number, key, record.create_revision, _target(record))
         self.by_ino[number] = self.files[key] = inode
         return inode
 
@@ -95,12 +115,20 @@ class KeyInodes:
 
     def orphan(self, key: bytes, last: Record | None) -> FileInode | None:
         """Detaches the inode of a deleted key, if there is one, and returns it. It keeps `last` as the
-        content for open files.
+        content for open files, unless that belongs to a later file of the same key.
         """
-        inode = self.files.pop(key, None)
+        inode = self.files.get(key)
         if inode is not None:
-            inode.key, inode.orphan = None, last
+            inode.orphan = last if last is not None and inode.matches(last) else None
+            self.detach(inode)
         return inode
+
+    def detach(self, inode: FileInode) -> None:
+        """Takes the key from a file that is gone from the store."""
+        if inode.key is not None and self.files.get(inode.key) is inode:
+            del self.files[inode.key]
+        inode.key = None
+        self._changed(inode.ino)
 
     def vanished(self, record: Record) -> FileInode:
         """Returns an unlinked inode for a file that this mount has just created, but that was already removed
@@ -109,8 +137,8 @@ class KeyInodes:
         number = creation(record)
         if number in self.by_ino:
             number = self._count()
-        inode = FileInode(number, b"", record.create_revision, is_symlink(record))
-        inode.key, inode.orphan = None, record
+        inode = FileInode(number, None, record.create_revision, _target(record))
+        inode.orphan = record
         self.by_ino[number] = inode
         return inode
 
@@ -121,7 +149,9 @@ class KeyInodes:
         if inode.key is not None and self.files.get(inode.key) is inode:
             del self.files[inode.key]
         inode.key, inode.created = key, created
-        self.files[key] = inode
+        displaced, self.files[key] = self.files.get(key, inode), inode
+        for each in {displaced, inode}:
+            self._changed(each.ino)
 
     def remove_directory(self, prefix: bytes) -> DirectoryInode | None:
         """Marks a directory as removed through this mount. A new directory of the same name will be another
@@ -130,13 +160,16 @@ class KeyInodes:
         inode = self.directories.pop(prefix, None)
         if inode is not None:
             inode.removed = True
+            self._changed(inode.ino)
         return inode
 
     def move_directory(self, inode: DirectoryInode, prefix: bytes) -> None:
         if self.directories.get(inode.prefix) is inode:
             del self.directories[inode.prefix]
         inode.prefix = prefix
-        self.directories[prefix] = inode
+        displaced, self.directories[prefix] = self.directories.get(prefix, inode), inode
+        for each in {displaced, inode}:
+            self._changed(each.ino)
 
     def forget(self, number: int) -> None:
         inode = self.by_ino.get(number)
@@ -148,3 +181,53 @@ class KeyInodes:
                 del self.files[inode.key]
         elif self.directories.get(inode.prefix) is inode:
             del self.directories[inode.prefix]
+
+    # --- takeover ---
+
+    def describe(self, number: int) -> Description | None:
+        """Implements `Tree.describe`. A file without a key is described too, to keep its number in use."""
+        inode, changing = self.by_ino.get(number), self._changing
+        if isinstance(inode, FileInode):
+            key = inode.key
+            if key is None or self.files.get(key) is not inode:
+                return None, inode.created, None, inode.locked_as
+            if changing and any(key in keys for keys, _ in changing):
+                key = None
+            return key, inode.created, inode.target, inode.locked_as
+        if inode is None or self.directories.get(inode.prefix) is not inode:
+            return None
+        return None if any(inode.prefix in prefixes for _, prefixes in changing) else inode.prefix
+
+    @contextmanager
+    def changing(self, keys: Collection[bytes], prefixes: Collection[bytes]) -> Iterator[None]:
+        """Describes the inodes of these keys and prefixes as gone, while a transaction moves or removes them.
+
+        After a crash in between, a description would name what has taken the inode's place: a key that a
+        rename replaces keeps its creation, and a prefix has none.
+        """
+        self._changing.append((keys, prefixes))
+        self._describe_again(keys, prefixes)
+        try:
+            yield
+        finally:
+            self._changing.remove((keys, prefixes))
+            self._describe_again(keys, prefixes)
+
+    def _describe_again(self, keys: Collection[bytes], prefixes: Collection[bytes]) -> None:
+        for inode in (*map(self.files.get, keys), *map(self.directories.get, prefixes)):
+            if inode is not None:
+                self._changed(inode.ino)
+
+    def adopt(self, described: Mapping[int, Description], last_ino: int) -> None:
+        """Restores the previous daemon's inodes. Each use of a file checks that its key still `matches`."""
+        self._counter = max(self._counter, last_ino)
+        for number, description in described.items():
+            if isinstance(description, tuple):
+                key, created, target, locked_as = description
+                file = self.by_ino[number] = FileInode(number, key, created, target)
+                file.locked_as = locked_as
+                if key is not None:
+                    self.files[key] = file
+            elif number != ROOT:
+                directory = DirectoryInode(number, description, name_bytes_min(description))
+                self.by_ino[number] = self.directories[description] = directory

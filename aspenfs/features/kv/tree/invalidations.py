@@ -51,11 +51,8 @@ def _file(
     inode: FileInode | None = inodes.files.get(key)
     if inode is None:
         return
-    if record is None or record.create_revision != inode.created or is_symlink(record) is not inode.symlink:
+    if record is None or not inode.matches(record):
         # The file that the kernel knows is gone, whatever is under the key now.
-        inodes.orphan(key, previous)
-    elif inode.symlink and previous is not None and record.value != previous.value:
-        # The kernel keeps a link's target, and would follow the old one until it is invalidated.
         inodes.orphan(key, previous)
     yield Invalidation(inode.ino, data=inode.key is not None)
 

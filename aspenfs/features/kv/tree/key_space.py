@@ -11,7 +11,7 @@ shell.
 
 import re
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -29,6 +29,7 @@ from aspenfs.features.kv.tree.attributes import (
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
+from aspenfs.features.kv.tree.recent_edits import RecentEdits
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
@@ -48,6 +49,7 @@ from aspenfs.kv.types import (
 )
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller
 
 MARKERS: Final = b"d/"
@@ -86,9 +88,20 @@ class KeySpace:
     the store's observers.
     """
 
-    def __init__(self, store: Store, clock: Clock, uid: int, gid: int, locks: KeyLocks | None = None) -> None:
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        uid: int,
+        gid: int,
+        locks: KeyLocks | None = None,
+        mount: Mount | None = None,
+    ) -> None:
+        mount = mount or Mount()
         self.store, self.clock, self.uid, self.gid, self.locks = store, clock, uid, gid, locks
-        self.inodes = KeyInodes()
+        self.inodes = KeyInodes(mount.inode_changed)
+        self.edits = RecentEdits(store, mount.table("kv.edits"))
+        self.lost: Collection[FileInode] = ()  # open files whose content only the previous daemon had
         self.moves: list[PendingRename] = []
         self.origin: object = self
         self.started_ns = clock.time_ns()
@@ -140,19 +153,19 @@ class KeySpace:
         if key is None:
             return None
         record = self.store.get(key)
-        if record is not None and record.create_revision == inode.created:
+        if record is not None and inode.matches(record):
             return record
-        if self.inodes.files.get(key) is inode:
-            del self.inodes.files[key]
-        inode.key = None
+        self.inodes.detach(inode)
         return None
 
     def content(self, inode: FileInode) -> Record:
         """Returns the file's record, or its last one if it was unlinked. Raises Stale if the key is gone and
-        that record is unknown.
+        that record is unknown, or Lost if it was in the previous daemon's memory.
         """
         record = self.record(inode) or inode.orphan
         if record is None:
+            if inode in self.lost:
+                raise errors.Lost("this unlinked key was in the memory of the previous daemon")
             raise errors.Stale(inode.ino)
         return record
 

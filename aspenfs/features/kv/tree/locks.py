@@ -28,18 +28,22 @@ class KeyLocks:
     def times_lost(self) -> int:
         return self.locks.times_lost
 
+    def identify(self, inode: FileInode, number: int) -> bool:
+        """Gives a file without locks the creation number of its key. Returns whether that is a change."""
+        if inode.locked_as == KEYS | number or self.may_have(inode):
+            return False
+        inode.locked_as = KEYS | number
+        return True
+
     async def lock(
         self,
         inode: FileInode,
-        number: int,
         wanted: Lock,
         *,
         waits: bool,
         readable: Callable[[], Awaitable[None]],
     ) -> None:
-        """Acquires a lock on a key, as `Tree.lock` does. `number` is the key's creation number."""
-        if not self.may_have(inode):
-            inode.locked_as = KEYS | number
+        """Acquires a lock on a key, as `Tree.lock` does. Call `identify` first."""
         await self.locks.lock(inode.locked_as, wanted, waits=waits, readable=readable)
 
     async def unlock(self, inode: FileInode, owner: Lock) -> None:

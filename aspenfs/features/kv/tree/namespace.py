@@ -181,10 +181,11 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         change = TxnPart(nothing_in(prefix), [delete(MARKERS + prefix)])
         end = prefix_end(KEYS + prefix)[len(KEYS) :]
         stays = space.leaving(directory, prefix, end, space.clock.time_ns())
-        if await space.commit(together(change, stays)) is not None:
-            if space.inodes.directories.get(prefix) is found:
-                space.inodes.remove_directory(prefix)
-            return
+        with space.inodes.changing((), (prefix,)):
+            if await space.commit(together(change, stays)) is not None:
+                if space.inodes.directories.get(prefix) is found:
+                    space.inodes.remove_directory(prefix)
+                return
 
 
 def nothing_in(prefix: bytes) -> list[Compare]:

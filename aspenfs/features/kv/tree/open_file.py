@@ -17,6 +17,7 @@ from aspenfs.kv.merge import apply_edits
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
+    Attributes,
     Edit,
     Record,
     append,
@@ -31,11 +32,16 @@ from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile, is_write_back, must_append_whole
 
 
-async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
-    """Applies edits to a file's key, or to its content in memory if it was unlinked. Returns the revision, or
-    0 for an unlinked file.
+async def edit(space: KeySpace, inode: FileInode, request: int, changes: Attributes, *edits: Edit) -> int:
+    """Applies edits, and then changes of attributes, to a file's key, or to its content in memory if it was
+    unlinked. Returns the revision, or 0 for an unlinked file.
+
+    `changes` have the time of the call. `request` is the kernel's number for it, or 0: what the previous
+    daemon has applied for that request is not applied again.
     """
-    locks = space.locks
+    if request in space.edits.inherited and (revision := await space.edits.applied_at(request)):
+        return revision
+    locks, edits = space.locks, (*edits, set_attributes(changes))
     fence = None if locks is None else locks.fence(inode)
     retry = Retry()
     while retry.attempt():
@@ -44,6 +50,7 @@ async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
             inode.orphan = _edited(space.content(inode), edits)
             return 0
         key = inode.key
+        space.edits.note(request, key, changes)
         result = await space.commit(
             TxnPart(
                 [compare_create_revision(key, EQUAL, inode.created), *fences],
@@ -59,9 +66,9 @@ def _edited(record: Record, edits: Sequence[Edit]) -> Record:
     return record._replace(value=value, attributes=attributes)
 
 
-async def truncate(space: KeySpace, inode: FileInode) -> None:
+async def truncate(space: KeySpace, inode: FileInode, request: int) -> None:
     """Empties the value, for O_TRUNC."""
-    await edit(space, inode, cut(0), set_attributes(stamp(space.clock.time_ns())))
+    await edit(space, inode, request, stamp(space.clock.time_ns()), cut(0))
 
 
 class KVFile(OpenFile):
@@ -79,6 +86,9 @@ class KVFile(OpenFile):
         self.waits = bool(flags & os.O_DSYNC)  # O_SYNC contains it
         if flags & os.O_ACCMODE:
             space.inodes.writers[inode] += 1
+
+    def describe(self) -> tuple[int, int]:
+        return self.flags, self.times_lost
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.space.content(self.inode).value[offset : offset + size]
@@ -103,7 +113,7 @@ class KVFile(OpenFile):
                 raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
             data = data[:room]
         written = append(data) if appends else patch(offset, data)
-        revision = await edit(space, inode, written, set_attributes(stamp(space.clock.time_ns())))
+        revision = await edit(space, inode, self.request, stamp(space.clock.time_ns()), written)
         if appends and not space.store.alone:
             record = space.record(inode)
             if record is None or record.mod_revision != revision or len(record.value) != believed + len(data):
@@ -117,8 +127,9 @@ class KVFile(OpenFile):
             self.space.locks.check(self.inode, self.times_lost)
 
     def lock_granted(self) -> None:
-        if self.space.locks is not None:
+        if self.space.locks is not None and self.times_lost != self.space.locks.times_lost:
             self.times_lost = self.space.locks.times_lost
+            self.mount.file_changed(self)
 
     async def release(self) -> None:
         if self.flags & os.O_ACCMODE:

@@ -119,14 +119,26 @@ async def _rename(
     move = PendingRename(witness, moved(witness, sources[0]), partial(_follow, space, sources, replaced))
     space.moves.append(move)
     try:
-        if await space.commit(change) is None:
-            return False
+        with space.inodes.changing(*_places(sources)):
+            if await space.commit(change) is None:
+                return False
+            move.follow()
     except errors.TxnTooLarge as error:
         raise errors.CrossTree(f"too much to move at once: {error}") from None
     finally:
         space.moves.remove(move)
-    move.follow()
     return True
+
+
+def _places(sources: Sequence[RenameSource]) -> tuple[set[bytes], set[bytes]]:
+    """Returns the keys and the prefixes that a rename empties or fills."""
+    keys, prefixes = set[bytes](), set[bytes]()
+    for source in sources:
+        for key, _ in source.items:
+            keys |= {key, moved(key, source)}
+        for prefix in _prefixes(source) if source.directory else ():
+            prefixes |= {prefix, source.new + prefix[len(source.old) :]}
+    return keys, prefixes
 
 
 def _path(space: KeySpace, parent: DirectoryInode, name: bytes, found: Resolved) -> bytes:
@@ -263,7 +275,9 @@ def _follow(space: KeySpace, sources: Sequence[RenameSource], replaced: Resolved
     files: list[tuple[FileInode, bytes]] = []
     directories: list[tuple[DirectoryInode, bytes]] = []
     for source in sources:
-        files += [(inodes.files[key], moved(key, source)) for key, _ in source.items if key in inodes.files]
+        for key, old in source.items:
+            if (inode := inodes.files.get(key)) is not None and inode.matches(old):
+                files.append((inode, moved(key, source)))
         if source.directory:
             directories += [
                 (inodes.directories[prefix], source.new + prefix[len(source.old) :])
@@ -294,7 +308,9 @@ def follow_renames(space: KeySpace, events: Sequence[Event]) -> None:
         return
     for (key, previous), (target, record, replaced) in zip(sources, puts, strict=True):
         inode = inodes.files.get(key)
-        if inode is not None and inode in inodes.writers and record and record.value == previous.value:
+        if inode is None or inode not in inodes.writers or not inode.matches(previous):
+            continue
+        if record and record.value == previous.value:
             inodes.orphan(target, replaced)
             inodes.move(inode, target, record.create_revision)
 

@@ -1,21 +1,21 @@
 """The tree `kv/`: each file is one key of the store, and each change is one transaction.
 
 It dispatches the tree's operations to `namespace.py` and `rename.py` (names), `open_file.py` (contents),
-`listing.py` (directories) and `invalidations.py` (changes made elsewhere). All share one `KeySpace`. The
-rules that a user sees are in docs/dev/design/kv-paths.md.
+`listing.py` (directories), `invalidations.py` (changes made elsewhere) and `takeover.py`. All share one
+`KeySpace`. The rules that a user sees are in docs/dev/design/kv-paths.md.
 
 These modules await only transactions, so everything read between two transactions is one state of the store.
 """
 
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from aspenfs import errors
 from aspenfs.features.files.core.locks.manager import Locks
-from aspenfs.features.kv.tree import attributes, namespace
+from aspenfs.features.kv.tree import attributes, namespace, takeover
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.invalidations import invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
@@ -42,6 +42,7 @@ from aspenfs.vfs.tree import (
     SetAttr,
     Tree,
     Usage,
+    request_of,
 )
 
 
@@ -53,7 +54,7 @@ class KVTree(Tree):
     name = "kv"
     root = ROOT
     keyspaces = (KEYS, MARKERS)
-    writable = checks_paths = True
+    writable = checks_paths = keeps_numbers = True
 
     def __init__(
         self,
@@ -68,7 +69,7 @@ class KVTree(Tree):
         """Creates the tree. `locks` is the mount's lock manager; without it, flock(2) and fcntl(2) are
         refused.
         """
-        self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None)
+        self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
 
     @property
@@ -106,14 +107,14 @@ class KVTree(Tree):
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         found = self.space.file(ino)
-        return await self._open(found, flags)
+        return await self._open(found, flags, caller)
 
-    async def _open(self, inode: FileInode, flags: int) -> OpenFile:
+    async def _open(self, inode: FileInode, flags: int, caller: Caller) -> OpenFile:
         if inode.symlink:
             raise errors.LoopDetected(inode.key)
         self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
         if flags & os.O_TRUNC:
-            await truncate(self.space, inode)
+            await truncate(self.space, inode, request_of(caller))
         return KVFile(self.space, inode, flags, self.mount)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
@@ -143,11 +144,11 @@ class KVTree(Tree):
         if isinstance(found, FileInode):
             size = wanted.size
             if size is None:
-                await edit(space, found, set_attributes(changes))
+                await edit(space, found, request_of(caller), changes)
             elif size > VALUE_BYTES_MAX:
                 raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
             else:
-                await edit(space, found, cut(size), set_attributes(changes))
+                await edit(space, found, request_of(caller), changes, cut(size))
             return space.file_attr(found, space.content(found))
         directory = space.directory(ino)
         if wanted.size is not None:
@@ -179,7 +180,7 @@ class KVTree(Tree):
             found = space.file_attr(inode, space.content(inode))
             check_create_race(found, flags, caller, owners_shown=self.mount.owners_shown)
         # A new file needs no O_TRUNC; it would be a second revision.
-        target = await self._open(inode, flags & ~os.O_TRUNC if made else flags)
+        target = await self._open(inode, flags & ~os.O_TRUNC if made else flags, caller)
         return space.file_attr(inode, space.content(inode)), target
 
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
@@ -230,7 +231,9 @@ class KVTree(Tree):
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         locks, found, number = self._lockable(ino)
         readable = partial(self.mount.wait_invalidated, ino)
-        await locks.lock(found, number, wanted, waits=waits, readable=readable)
+        if locks.identify(found, number):
+            self.mount.inode_changed(ino)
+        await locks.lock(found, wanted, waits=waits, readable=readable)
 
     async def unlock(self, ino: int, owner: Lock) -> None:
         locks, found, _ = self._lockable(ino)
@@ -277,24 +280,43 @@ class KVTree(Tree):
         attribute = attributes.settable(name)
         record = self._attributed(ino)
         held = record.attributes if record is not None else {}
-        await self._set_attributes(ino, attributes.with_xattr(held, attribute, value))
+        await self._set_attributes(ino, attributes.with_xattr(held, attribute, value), caller)
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         attribute = attributes.settable(name)
         record = self._attributed(ino)
         if record is None or attribute not in record.attributes:
             raise errors.NoAttribute(name)
-        await self._set_attributes(ino, {attribute: b""})
+        await self._set_attributes(ino, {attribute: b""}, caller)
 
-    async def _set_attributes(self, ino: int, changes: dict[str, int | bytes | str]) -> None:
+    async def _set_attributes(
+        self, ino: int, changes: dict[str, int | bytes | str], caller: Caller | None
+    ) -> None:
         space = self.space
         changes[attributes.CTIME] = space.clock.time_ns()
         found = space.inodes.by_ino.get(ino)
         if isinstance(found, FileInode):
-            await edit(space, found, set_attributes(changes))
+            await edit(space, found, request_of(caller), changes)
         else:
             directory = space.directory(ino)
             await self._edit_marker(directory, merge(MARKERS + directory.prefix, set_attributes(changes)))
+
+    # --- takeover ---
+
+    def describe(self, ino: int) -> Any:
+        return self.space.inodes.describe(ino)
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        takeover.adopt(self.space, described, last_ino, self.mount.inherited_handles().values())
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        inode = self.space.file(ino)
+        if inode in self.space.lost:
+            self.space.content(inode)  # raises Lost
+        flags, times_lost = description
+        file = KVFile(self.space, inode, flags, self.mount)
+        file.times_lost = times_lost
+        return file
 
     # --- syncing and notifications ---
 

@@ -1,0 +1,55 @@
+"""Keeps a change of a key from being applied twice when a successor repeats its request after a crash.
+
+A second write would be another version and another event, and would undo what other hosts have written since.
+So each edit is noted in the ledger before it is proposed. A successor looks for it in the key's history, and
+recognises it by its time.
+"""
+
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import CTIME, MTIME
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Attributes
+from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
+
+EDITS_KEPT: Final = 16 * REQUESTS_IN_FLIGHT_MAX  # far more than can begin while one waits for its commit
+
+
+def _time(attributes: Attributes) -> object:
+    return attributes.get(CTIME) or attributes.get(MTIME)
+
+
+class RecentEdits:
+    """The last edits of keys, in a table of the ledger that is used as a ring."""
+
+    def __init__(self, store: Store, ring: dict[int, Any]) -> None:
+        self._store, self._ring, self._count = store, ring, 0
+        # The previous daemon's, by request: the key, the store's revision before the edit, and its time.
+        self.inherited = {edit[0]: edit[1:] for edit in sorted(ring.values(), key=lambda edit: edit[2])}
+
+    def note(self, request: int, key: bytes, changes: Attributes) -> None:
+        """Records that an edit with these changes of attributes is about to be proposed."""
+        if request:
+            self._count += 1
+            self._ring[self._count % EDITS_KEPT] = request, key, self._store.revision, _time(changes)
+
+    async def applied_at(self, request: int) -> int:
+        """Returns the revision of the previous daemon's edit for a request in `inherited`, or 0 if there is
+        none. Raises Lost if the history does not tell, or NoQuorum.
+        """
+        store = self._store
+        key, before, time_ns = self.inherited[request]
+        if not store.alone:
+            await store.txn([], [])  # a node's proposals are decided in their order
+        try:
+            first, record = store.get(key, revision=before), store.get(key)
+            while record is not None and record.mod_revision > before:
+                if _time(record.attributes) == time_ns:
+                    return record.mod_revision
+                record = store.get(key, revision=record.mod_revision - 1)
+            if record == first:
+                return 0
+        except errors.Compacted:
+            pass
+        raise errors.Lost("this change of a key may have happened under the previous daemon")

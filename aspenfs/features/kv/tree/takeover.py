@@ -1,0 +1,79 @@
+"""Takes over the inodes of `kv/` from the previous daemon, and catches up with the changes of the pause.
+
+No event was reported for those changes. Most inodes need none, because each use compares them with the store.
+For open files the events are read from the history, so that they follow a rename or keep their last content.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.inodes import Description, FileInode
+from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.features.kv.tree.paths import levels
+from aspenfs.features.kv.tree.rename import follow_renames
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import prefix_end
+
+
+def adopt(
+    space: KeySpace, described: Mapping[int, Description], last_ino: int, opened: Iterable[int]
+) -> None:
+    """Implements `Tree.adopt`. `opened` are the inodes that have open files."""
+    inodes = space.inodes
+    inodes.adopt(described, last_ino)
+    for prefix in list(inodes.directories):
+        for level in levels(prefix):  # `invalidations` walks from the root, also to a mounted subtree
+            space.directory_inode(level.directory)
+    files = {inode for inode in map(inodes.by_ino.get, opened) if isinstance(inode, FileInode)}
+    with suppress(errors.Diverged, errors.Corrupt):  # every cache is invalidated after the repair
+        for prefix, directory in inodes.directories.items():
+            directory.absent = not space.is_directory(prefix)
+        _replay_deletions(space, files)
+    space.lost = {file for file in files if file.key is None and file.orphan is None}
+
+
+def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
+    """Moves or unlinks the files whose keys are gone, in the order of the revisions that deleted those."""
+    store, inodes = space.store, space.inodes
+    inodes.writers.update(files)  # which of them are written is not known yet
+    try:
+        left = {file: revision for file in files if (revision := _deleted_at(store, file))}
+        while left:
+            revision = min(left.values())
+            keys = {file: file.key for file, at in left.items() if at == revision}
+            batch = None
+            with suppress(errors.Compacted):
+                batch = store.watch(KEYS, prefix_end(KEYS), from_revision=revision).poll()
+            events = batch.events if batch is not None and batch.revision == revision else ()
+            follow_renames(space, events)
+            last = {event.key: event.previous for event in events}
+            for file, key in keys.items():
+                if key is not None and file.key == key:
+                    inodes.orphan(key, last.get(key))
+                del left[file]
+                if next_revision := _deleted_at(store, file):
+                    left[file] = next_revision
+    finally:
+        inodes.writers.clear()
+
+
+def _deleted_at(store: Store, file: FileInode) -> int:
+    """Returns the first readable revision at which a file's key is gone, or 0 if it is not."""
+
+    def is_gone(revision: int) -> bool:
+        try:
+            record = store.get(key, revision=revision)
+        except errors.Compacted:
+            return False
+        return record is None or record.create_revision != file.created
+
+    # A state that is older than the key catches up when there is a majority again.
+    if file.key is None or file.created > store.revision:
+        return 0
+    key = file.key
+    return (
+        bisect_left(range(store.revision), True, file.created, key=is_gone) if is_gone(store.revision) else 0
+    )

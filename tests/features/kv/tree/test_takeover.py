@@ -1,0 +1,233 @@
+"""kv/ under a successor that has only the ledger and the store."""
+
+import os
+from functools import partial, wraps
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.kv.types import delete, put
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
+from aspenfs.vfs.tree import NumberedCaller, SetAttr
+from tests.features.subject import ROOT, CountingEntropy, Mounted, StepClock, whole
+
+
+class Node:
+    """One daemon after the other. `other` is another host, and all that it does is a change from outside."""
+
+    def __init__(self):
+        self.clock, self.generation = StepClock(), 0
+        self.store = MemoryStore(self.clock, CountingEntropy(), trio.Event)
+        self.other = Mounted(KVTree(self.store, self.clock))
+        self.memory = bytearray(WORDS_BYTES + (1 << 20))
+        self.start()
+
+    def start(self):
+        self.ledger = Ledger(memoryview(self.memory), lambda request: False, lambda start, length: None)
+        make = partial(KVTree, self.store, self.clock, 0, 0, None)
+        self.fs = FileSystem([make], 1, ledger=self.ledger)
+        self.stop_observing = self.store.observe(self.fs.observe)
+        if self.generation:
+            self.fs.take_over(self.generation, is_behind=False)
+        self.generation += 1
+
+    def crash(self):
+        self.ledger.compact()  # every reply was sent
+        self.memory = bytearray(self.memory)
+        self.stop_observing()
+
+    async def inode(self, path=""):
+        inode = ROOT_INODE
+        for name in filter(None, f"kv/{path}".encode().split(b"/")):
+            inode = (await self.fs.lookup(inode, name))[0]
+        return inode
+
+    async def open(self, path, flags=os.O_RDWR):
+        return (await self.fs.open(await self.inode(path), flags, ROOT))[0]
+
+    async def read(self, handle):
+        return await whole(self.fs.file(handle))
+
+    async def rename(self, name, new_name, flags=0):
+        root = await self.inode()
+        await self.fs.rename(root, name, root, new_name, flags)
+
+    async def put(self, *keys):
+        for key in keys:
+            await self.store.txn([], [put(b"k/" + key.encode(), key.encode())])
+
+
+def with_node(test):
+    @wraps(test, assigned=("__name__", "__doc__"), updated=())
+    def run():
+        trio.run(test, Node())
+
+    del run.__wrapped__
+    return run
+
+
+@with_node
+async def test_numbers_and_open_files_stay_with_their_keys_through_renames(node):
+    await node.put("a", "b", "d/f", "e/f", "moved", "over", "under")
+    names = {"a": "b", "b": "a", "d": "e", "e": "d", "d/f": "e/f", "moved": "far", "over": "under"}
+    inodes = {new: await node.inode(old) for old, new in names.items()}
+    handles = {old: await node.open(old) for old in ("a", "d/f", "moved", "over")}
+    await node.rename(b"a", b"b", RENAME_EXCHANGE)
+    await node.rename(b"d", b"e", RENAME_EXCHANGE)
+    await node.rename(b"over", b"under")
+    await node.other.rename(b"moved", b"far")
+    for _ in range(2):
+        node.crash()
+        node.start()
+    await node.put("new/f")
+    assert await node.inode("new") > max(inodes.values())
+    assert {name: await node.inode(name) for name in inodes} == inodes
+    for old, handle in handles.items():
+        await node.fs.file(handle).write(len(old), b"!")
+        assert await node.other.read(names[old].encode()) == old.encode() + b"!"
+
+
+@with_node
+async def test_an_unlinked_key_gives_eio_and_its_number_is_not_used_again(node):
+    await node.put("gone", "new", "old")
+    old, handles = await node.inode("old"), [await node.open("gone"), await node.open("old")]
+    await node.fs.unlink(await node.inode(), b"gone")
+    await node.rename(b"new", b"old")
+    node.fs.inodes.forget(await node.inode("old"), 9)  # the key has the creation of the file that it replaced
+    node.crash()
+    node.start()
+    assert await node.inode("old") != old
+    for file in map(node.fs.file, handles):
+        for call in (partial(file.read, 0, 9), partial(file.write, 0, b"x"), file.flush):
+            with pytest.raises(errors.Lost):
+                await call()
+    with pytest.raises(errors.Lost):  # the kernel asks before it reads
+        await node.fs.getattr(old)
+
+
+@with_node
+async def test_open_files_catch_up_with_the_pause(node):
+    await node.put("log", "log.1", "again")
+    log, older, again = [await node.open(name) for name in ("log", "log.1", "again")]
+    node.crash()
+    for old, new in ((b"log.1", b"log.2"), (b"log", b"log.1"), (b"log.2", b"log.3")):
+        await node.other.rename(old, new)
+    await node.other.unlink(b"again")
+    await node.other.create(b"again", b"another")
+    node.start()
+    for handle in (log, older, again):
+        await node.fs.file(handle).write(0, b"_")
+    assert await node.read(again) == b"_gain"
+    values = [await node.other.read(name) for name in (b"log.1", b"log.3", b"again")]
+    assert values == [b"_og", b"_og.1", b"another"]
+
+
+@with_node
+async def test_an_open_key_is_lost_if_the_history_of_the_pause_is_gone(node):
+    await node.put("key")
+    handle = await node.open("key")
+    node.crash()
+    await node.other.unlink(b"key")
+    await node.put("key", "later")
+    await node.store.compact(node.store.revision)
+    node.start()
+    with pytest.raises(errors.Lost):
+        await node.read(handle)
+
+
+@with_node
+async def test_no_number_passes_to_what_replaced_its_key_during_the_pause(node):
+    await node.put("changed", "d/moved")
+    await node.other.symlink(b"here", b"link")
+    inodes = [await node.inode(name) for name in ("changed", "d/moved", "link")]
+    node.crash()
+    await node.store.txn([], [delete(b"k/changed"), delete(b"k/d/moved")])
+    await node.put("changed", "d/moved")
+    await node.store.txn([], [put(b"k/link", b"there", 0, {"type": "symlink"})])
+    node.start()
+    await node.put("changed")
+    await node.rename(b"d", b"e")
+    for inode in inodes:
+        with pytest.raises(errors.Stale):
+            await node.fs.getattr(inode)
+
+
+@pytest.mark.parametrize(("names", "flags"), [(("a", "b"), 0), (("d", "e"), RENAME_EXCHANGE)])
+def test_no_number_passes_to_another_object_by_a_rename_under_way_at_the_crash(names, flags):
+    async def test(node):
+        await node.put("a", "b", "d/f", "e/f")
+        paths = [*names, "e/f"] if flags else names
+        inodes = [await node.inode(path) for path in paths]
+        stop = node.store.observe(lambda *change: node.crash())
+        await node.rename(*map(str.encode, names), flags)
+        stop()
+        node.start()
+        for inode in inodes:
+            with pytest.raises(errors.Stale):
+                await node.fs.getattr(inode)
+        assert await node.inode(paths[-1]) not in inodes
+
+    trio.run(test, Node())
+
+
+@with_node
+async def test_a_repeated_request_changes_its_key_once(node):
+    await node.put("key")
+    inode, handle = await node.inode("key"), await node.open("key")
+
+    async def write(request):
+        node.fs.file(handle).request = request
+        await node.fs.file(handle).write(0, b"ours")
+
+    by = partial(NumberedCaller, 0, 0, 1, 0)
+    changes = (
+        write,
+        lambda request: node.fs.open(inode, os.O_WRONLY | os.O_TRUNC, by(request)),
+        lambda request: node.fs.setattr(inode, SetAttr(size=1), by(request)),
+        lambda request: node.fs.setxattr(inode, b"user.x", b"1", by(request)),
+    )
+    for request, change in enumerate(changes, 1):
+        await change(request)
+        node.crash()
+        await node.put("key")
+        theirs = node.store.get(b"k/key")
+        node.start()
+        await change(request)
+        assert node.store.get(b"k/key") == theirs
+
+    async def never_proposed(*parts, **options):
+        node.crash()
+        del node.store.txn
+        raise errors.NoQuorum
+
+    node.store.txn = never_proposed
+    with pytest.raises(errors.NoQuorum):
+        await write(9)
+    node.start()
+    await write(9)
+    assert await node.read(handle) == b"ours"
+    node.crash()
+    await node.other.unlink(b"key")
+    node.start()
+    with pytest.raises(errors.Lost, match="may have happened"):
+        await write(9)
+
+
+@with_node
+async def test_a_mounted_subtree_goes_on_and_learns_of_new_directories(node):
+    await node.put("a/b/c/f", "a/b/key")
+    await node.fs.inodes.use_subtree(b"kv/a/b")
+    await node.fs.lookup(ROOT_INODE, b"c")
+    await node.store.txn([], [delete(b"k/a/b/c/f")])
+    node.crash()
+    node.start()
+    for key in ("a/b/c/f", "a/b/new/f"):  # the kernel keeps a listing while the directory's time stands still
+        before = (await node.fs.getattr(ROOT_INODE))[1].ctime_ns
+        await node.put(key)
+        assert (await node.fs.getattr(ROOT_INODE))[1].ctime_ns > before
