@@ -21,7 +21,8 @@ def _make_service(resources: Resources) -> HookService:
 
     cluster = resources.part(ClusterTree)
     registry = HookRegistry(resources.store, cluster.stream)
-    cluster.attach(b"hooks", HookFiles(registry, resources.clock.time_ns, resources.uid, resources.gid))
+    files = HookFiles(registry, resources.clock.time_ns, resources.uid, resources.gid, cluster.mount)
+    cluster.attach(b"hooks", files)
     return HookService(resources, registry)
 
 

@@ -32,6 +32,7 @@ def _make(resources: Resources) -> ClusterTree:
         locks,
         event_stream.make(resources),
         resources.metrics,
+        resources.mount,
     )
 
 

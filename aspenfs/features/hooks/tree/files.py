@@ -1,13 +1,15 @@
 """The directory `cluster/hooks/`: a file NAME.toml for each hook, accessible to root and the daemon's user.
 
 A text is checked and committed when its writer closes it. Every other name is a *draft* in this daemon's
-memory: an editor's temporary file, or NAME.error, which says why a text was refused.
+memory: an editor's temporary file, or NAME.error, which says why a text was refused. A successor has no
+drafts, and no text that was being written: a text may contain a credential, so none is in the ledger.
 """
 
+import hashlib
 import itertools
 import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -19,6 +21,7 @@ from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 
@@ -41,16 +44,29 @@ def _hook_of(name: bytes) -> str:
     return name.removesuffix(_SUFFIX).decode(errors="replace") if is_hook else ""
 
 
+def _digest(content: bytes) -> bytes:
+    return hashlib.sha256(content).digest()
+
+
 class HookFiles:
     """The `Subdirectory` of cluster/ that shows the hooks' declarations."""
 
-    def __init__(self, registry: HookRegistry, time_ns: Callable[[], int], uid: int, gid: int) -> None:
+    def __init__(
+        self,
+        registry: HookRegistry,
+        time_ns: Callable[[], int],
+        uid: int,
+        gid: int,
+        mount: Mount | None = None,
+    ) -> None:
         self._registry, self._store, self._time_ns, self._owner = (
             registry,
             registry.store,
             time_ns,
             (uid, gid),
         )
+        self._mount = mount or Mount()
+        self._last_inherited = SUBDIRECTORY  # the numbers up to this one are those of earlier daemons
         self._numbers = itertools.count(SUBDIRECTORY + 1)
         self._inos: dict[bytes, int] = {}
         self._names: dict[int, bytes] = {}
@@ -65,7 +81,11 @@ class HookFiles:
         return self._drafts.get(name) or (_Text(b"", self._time_ns()) if is_open else None)
 
     def _text(self, ino: int) -> _Text | None:
-        return self._find(self._names[ino]) if ino in self._names else None
+        if ino in self._names:
+            return self._find(self._names[ino])
+        if ino <= self._last_inherited:
+            raise errors.Stale(f"inode {ino} was a draft or unlinked under the previous daemon")
+        return None
 
     def _assign_ino(self, name: bytes) -> int:
         if name not in self._inos:
@@ -115,12 +135,33 @@ class HookFiles:
         self._check(caller)
         if ino == SUBDIRECTORY:
             raise errors.IsADirectory(ino)
-        text = None if flags & os.O_TRUNC else self._text(ino)
-        return OpenHookFile(self, ino, None if text is None else text.content, flags, caller.pid)
+        text = self._text(ino)
+        content = None if text is None or flags & os.O_TRUNC else text.content
+        return OpenHookFile(self, ino, content, flags, caller.pid)
 
     def forgotten(self, ino: int) -> None:
         if ino in self._names:
             del self._inos[self._names.pop(ino)]
+            self._mount.inode_changed(ino)
+
+    # --- takeover ---
+
+    def describe(self, ino: int) -> bytes | None:
+        name = self._names.get(ino, b"")
+        return name if _hook_of(name) else None
+
+    def adopt(self, described: Mapping[int, bytes], last_ino: int) -> None:
+        self._names = dict(described)
+        self._inos = {name: ino for ino, name in described.items()}
+        self._last_inherited = max(SUBDIRECTORY, last_ino)
+        self._numbers = itertools.count(self._last_inherited + 1)
+
+    def reopen(self, ino: int, description: bytes) -> OpenFile:
+        """Returns a file that was open for reading. Raises Lost or Stale unless its text is unchanged."""
+        text = self._text(ino)
+        if text is None or _digest(text.content) != description:
+            raise errors.Lost("the hook has changed since its file was opened")
+        return OpenHookFile(self, ino, text.content, os.O_RDONLY, 0)
 
     # --- changing ---
 
@@ -173,6 +214,7 @@ class HookFiles:
         self.forgotten(ino)
         self.forgotten(self._inos.get(new_name, 0))
         self._inos[new_name], self._names[ino] = ino, new_name
+        self._mount.inode_changed(ino)
 
     def keep_refused(self, ino: int, buffer: Buffer) -> None:
         """Marks a draft as incomplete after a write to it was refused, so that renaming it fails."""
@@ -216,6 +258,9 @@ class OpenHookFile(BufferedFile):
     def is_pending(self) -> bool:
         """Whether this file's copy of the text has changes that are not saved yet."""
         return self._is_changed
+
+    def describe(self) -> bytes | None:
+        return None if self._writes else _digest(self.buffer.whole())
 
     def is_written_by(self, thread: int) -> bool:
         return self._writes and same_process(thread, self._pid)

@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from aspenfs import errors
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.status.tree.stream_file import open_stream
+from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree
 
 Status = Mapping[str, Any]
@@ -142,6 +143,7 @@ def events(status: Status) -> str:
 
 LOCKS: Final = b"locks"  # not taken from the status: there may be thousands
 METRICS: Final = b"metrics"  # likewise
+# A new file goes at the end: a successor of a later release must give each inode number the same meaning.
 FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
     b"events": events,
     b"health": health,
@@ -155,7 +157,7 @@ FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
 }
 _NAMES: Final = tuple(FILES)
 STREAM: Final = b"stream"  # not listed: `grep -r` and `cp -r` would never get to its end
-_STREAM_INO: Final = ROOT + 1 + len(_NAMES)
+_STREAM_INO: Final = SUBDIRECTORY - 1
 
 
 _KEPT_NS: Final = 1_000_000_000
@@ -182,13 +184,17 @@ class Subdirectory(Protocol):
     async def unlink(self, name: bytes, caller: Caller | None) -> None: ...
     async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None: ...
     def forgotten(self, ino: int) -> None: ...
+    def describe(self, ino: int) -> Any: ...
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None: ...
+    def reopen(self, ino: int, description: Any) -> OpenFile: ...
 
 
 class ClusterTree(Tree):
-    """The tree of status files. Inode 1 is the root; the files follow in the order of their names."""
+    """The tree of status files. Inode 1 is the root; the files follow in the order of FILES."""
 
     name = "cluster"
     root = ROOT
+    keeps_numbers = True
     entry_timeout_s = 3600.0  # names never change; contents are never cached, and neither is their size
     attr_timeout_s = 0.0
     shows_store = False  # it is readable without a quorum, and reports that condition
@@ -202,11 +208,12 @@ class ClusterTree(Tree):
         locks: Callable[[], Sequence[Mapping[str, Any]]] = tuple,
         stream: EventStream | None = None,
         metrics: Callable[[], Mapping[str, Any]] | None = None,
+        mount: Mount | None = None,
     ) -> None:
         """Takes the functions that supply the files' data. `metrics`, if given, replaces the metrics in the
         status.
         """
-        self._stream, self._metrics = stream, metrics
+        self._stream, self._metrics, self.mount = stream, metrics, mount or Mount()
         self.status, self.locks, self._time_ns = status, locks, time_ns
         self._uid, self._gid = uid, gid
         self._began_ns = time_ns()
@@ -297,7 +304,7 @@ class ClusterTree(Tree):
             if caller.uid not in (0, self._uid):  # -o uid= shows the kernel another owner
                 raise errors.AccessDenied("events name what only root and the daemon's user may see")
             return await open_stream(self.stream)
-        return ClusterFile(self, ino)
+        return ClusterFile(self, ino, self.made(ino, anew=True).content)
 
     async def prepare_listing(self, ino: int) -> None:
         if child := self._child_of(ino):
@@ -316,6 +323,20 @@ class ClusterTree(Tree):
     def forgotten(self, ino: int) -> None:
         if child := self._child_of(ino):
             child.forgotten(ino)
+
+    # --- takeover; an open stream is lost ---
+
+    def describe(self, ino: int) -> Any:
+        return child.describe(ino) if (child := self._child_of(ino)) else None
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        if self._child is not None:
+            self._child.adopt(described, last_ino)
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        if child := self._child_of(ino):
+            return child.reopen(ino, description)
+        return ClusterFile(self, ino, *description)
 
     # --- changes, which only the subdirectory accepts ---
 
@@ -351,17 +372,22 @@ class ClusterFile(OpenFile):
     direct_io = True  # the kernel would read no further than the size, which may be that of another open file
     keep_cache = False
 
-    def __init__(self, tree: ClusterTree, ino: int) -> None:
-        self._tree, self._node = tree, ino
-        self._content = tree.made(ino, anew=True).content
-        self._ended = False  # it was read to its end
+    def __init__(self, tree: ClusterTree, ino: int, content: bytes, ended: bool = False) -> None:
+        self._tree, self._node, self._content = tree, ino, content
+        self._ended = ended  # it was read to its end
+
+    def describe(self) -> tuple[bytes, bool]:
+        return self._content, self._ended
 
     async def read(self, offset: int, size: int) -> bytes:
         if offset >= len(self._content) or (self._ended and not offset):
             now = self._tree.made(self._node).content
             # As in any file: a reader at the end gets what was appended, and one that rewinds gets the
             # current content.
-            if not offset or now.startswith(self._content):
+            is_new = now != self._content and (not offset or now.startswith(self._content))
+            if is_new:
                 self._content = now
             self._ended = offset >= len(self._content)
+            if is_new:
+                self._tree.mount.file_changed(self)
         return self._content[offset : offset + size]
