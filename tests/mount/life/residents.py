@@ -334,14 +334,14 @@ class Reader(Program):
             for number in range(16):
                 Path(str(number)).write_text(f"{name} {number}")
         places = [self.mountpoint / tree / path for path in paths] if paths else sorted(self.home.iterdir())
-        self.contents = {path: path.read_bytes() for path in places}
-        self.held = {path: os.open(path, os.O_RDONLY) for path in places[::2]}
-        self.numbers = {path: os.fstat(descriptor).st_ino for path, descriptor in self.held.items()}
         os.chdir(places[0].parent)
+        self.contents = {place.name: place.read_bytes() for place in places}
+        self.held = {place.name: os.open(place, os.O_RDONLY) for place in places[::2]}
+        self.numbers = {path: os.fstat(descriptor).st_ino for path, descriptor in self.held.items()}
 
     def look(self) -> None:
         path = self.rng.choice(list(self.contents))
-        if (found := self.read(os.path.relpath(path), self.kind)) != self.contents[path]:
+        if (found := self.read(path, self.kind)) != self.contents[path]:
             self.wrong(f"{path} has {found!r:.100}")
         path = self.rng.choice(list(self.held))
         try:

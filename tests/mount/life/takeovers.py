@@ -77,7 +77,8 @@ def crash(world: World, rng: random.Random) -> None:
                     assert wait_for(lambda: not _is_sealed(node), PATIENCE_S), "`unseal=` opens nothing"
                 else:
                     world.expect("sealed after a crash without `unseal=`", _is_sealed(node), True)
-                    world.unseal(node)
+                    with connect(node) as client:
+                        vault(client, "update", "sys/unseal", key=world.shares[0])
             world.counts[CRASHES] += 1
 
 
