@@ -13,6 +13,7 @@ from typing import Final
 
 from aspenfs.cli.mount_advice import mount_line
 from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.console.client import is_listening
 from aspenfs.daemon import last_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
@@ -21,7 +22,8 @@ from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
-_LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|__main__) (.*)")  # now, and in 0.1.0
+# By the daemon, by its keeper, and by a daemon of 0.1.0.
+_LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.daemon\.keeper|__main__) (.*)")
 _BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (control/server.py)
 _MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
 
@@ -60,6 +62,8 @@ def is_locked(directory: StateDirectory) -> bool:
         inode = f":{directory.lock.stat().st_ino}"  # no device: some file systems show another one there
     except (FileNotFoundError, PermissionError):
         return False
+    if is_listening(directory.keeper_socket):  # /proc/locks may omit a lock whose first holder has ended
+        return True
     return any(
         "FLOCK" in line and any(word.endswith(inode) for word in line.split())
         for line in Path("/proc/locks").read_text().splitlines()
@@ -72,10 +76,17 @@ def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> Cluste
     if pid is not None and _is_stopped(pid):
         return ClusterProblem(f"{who} is stopped (SIGSTOP, or a debugger)", f"let it go on: kill -CONT {pid}")
     end = "end it" if pid is None else f"end it (kill -KILL {pid})"
+    if not is_listening(directory.keeper_socket):
+        end += " and mount again"
+    elif pid is not None and Path(f"/proc/{pid}").exists():
+        end += ", and a successor takes over"
+    else:
+        advice = f"programs wait meanwhile; {directory.log} tells why it takes so long"
+        return ClusterProblem(f"{who} has ended, and no successor has taken over yet", advice)
     return ClusterProblem(
         f"{who} is at work on {directory.path} but does not answer",
         f"it may be starting, or its disk may be slow: read {directory.log} and try again; if it "
-        f"stays so, {end} and mount again: what was written is kept",
+        f"stays so, {end}: what was written is kept",
     )
 
 

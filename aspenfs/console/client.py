@@ -15,10 +15,12 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from aspenfs import errors
 from aspenfs.control import protocol
+from aspenfs.host.paths import StateDirectory
 
 TIMEOUT_SECONDS = 30.0
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
@@ -344,8 +346,20 @@ class ControlClient:
 
     def _connected(self) -> socket.socket:
         if self._socket is None:
-            self._socket = self._connect()
+            self._socket = self._connect_after_pause()
         return self._socket
+
+    def _connect_after_pause(self) -> socket.socket:
+        """Connects, and waits up to the timeout while a keeper is replacing the daemon."""
+        deadline = time.monotonic() + (self.timeout_s or 0.0)
+        while True:
+            try:
+                return self._connect()
+            except errors.Unreachable:
+                keeper = StateDirectory(Path(self.path).parent).keeper_socket
+                if time.monotonic() + _PAUSE_SECONDS_MIN > deadline or not is_listening(keeper):
+                    raise
+            time.sleep(_PAUSE_SECONDS_MIN)
 
     def _connect(self) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -444,6 +458,12 @@ def _receive_exactly(connection: socket.socket, size: int) -> bytes:
             raise ConnectionResetError("the daemon closed the connection")
         filled += count
     return bytes(data)
+
+
+def is_listening(keeper_socket: Path) -> bool:
+    """Whether a keeper runs behind its socket."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as probe:
+        return not probe.connect_ex(str(keeper_socket))
 
 
 def _hint(socket_path: str) -> str:

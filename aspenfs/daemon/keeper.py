@@ -194,7 +194,7 @@ class Keeper:
         begun_s = time.monotonic()
         self._log("INFO", "the daemon hands over")
         send(old.channel, {"do": "hand over"})
-        if not self._wait(lambda: old.is_gone, begun_s + third_s):
+        if not self._wait(lambda: old.is_gone or not self._kept, begun_s + third_s):
             self._log("ERROR", "the daemon has not handed over in time, and is killed")
             self._kill(old)
         if not (self._kept and old.is_gone):
@@ -218,16 +218,20 @@ class Keeper:
         self._wait(lambda: daemon.is_gone, time.monotonic() + DYING_S)
 
     def _is_unmounted(self) -> bool:
+        if not self._kept:  # a daemon has ended it
+            return True
         device = select.poll()
         device.register(self._kept["device"], 0)
         return bool(device.poll(0))
 
     def _is_abandoned(self) -> bool:
         """Whether the mount of a crashed daemon was unmounted, so that its state must be free at once."""
-        return self._has_crashed and "device" in self._kept and self._is_unmounted()
+        return self._has_crashed and bool(self._kept) and self._is_unmounted()
 
     def _give_up(self, cause: str) -> int:
         """Leaves the mount as a killed daemon without a keeper does: every call gives ENOTCONN."""
+        if not self._kept:
+            return 0
         is_unmounted = self._is_unmounted()
         if not is_unmounted:
             self._log("ERROR", f"the mount is given up, and gives ENOTCONN until it is mounted anew: {cause}")
@@ -329,6 +333,8 @@ class Keeper:
                 self._on_report(daemon, message["report"])
             case "notifying":
                 self._notify(message["state"])
+            case "stopping":
+                self._is_stopping = True
             case "ending":
                 _close(self._kept)
                 _close(self._left)

@@ -246,10 +246,15 @@ class Node:
                 await nursery.start(self.chunks.objects.run)
                 nursery.start_soon(self.chunks_control.run)
                 await self.cluster.start(nursery)
-                # The control socket opens before the mount, so that a join can show its progress.
+                # The control socket opens before the mount, so that a join can show its progress. But a
+                # kernel that has cached names for long must learn of every change.
                 control = self._control_server()
                 self.status.figures.append(control.figures)
-                await nursery.start(partial(control.serve, str(self.directory.control_socket)))
+                serve_control = partial(
+                    nursery.start, partial(control.serve, str(self.directory.control_socket))
+                )
+                if opens_early := not (self._is_kept and self.store.alone):
+                    await serve_control()
                 is_new = await self._ensure_formatted()
                 await self._decide_acl(is_new=is_new)
                 is_behind = not await self._catch_up()
@@ -258,6 +263,8 @@ class Node:
                 if takeover is not None and takeover.is_successor:
                     self.filesystem.take_over(takeover.generation, is_behind=is_behind)
                 await self.trees.begin()
+                if not opens_early:
+                    await serve_control()
                 log.info("state is open revision=%d", self.store.revision)
                 if options.subtree != "/":
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
@@ -489,4 +496,6 @@ class Node:
             async for number in received:
                 log.info("stopping signal=%s", signal.Signals(number).name)
                 self._is_unmounting = True
+                if self.takeover is not None:
+                    self.takeover.stopping()
                 self.stop.set()

@@ -30,7 +30,7 @@ from aspenfs.daemon.readiness import (
     watchdog_s,
 )
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
-from aspenfs.daemon.takeover import KeeperGone, Takeover
+from aspenfs.daemon.takeover import NotBegun, Takeover
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, state_directory
 
@@ -55,7 +55,7 @@ def main() -> int:
     logs.begin(directory.log, options.log_level, foreground=options.foreground)
     try:
         takeover = Takeover() if CHANNEL_VARIABLE in os.environ else None
-    except KeeperGone:
+    except NotBegun:
         return EXIT_MOUNT
     send_report = partial(report, channel) if takeover is None else takeover.report
     notify = sd_notify if takeover is None else takeover.notify

@@ -18,14 +18,19 @@ from aspenfs.vfs.ledger import FORMAT
 
 log = logging.getLogger(__name__)
 
+_EXIT_SYSTEM: Final = 2  # of mount(8)
+_NO_MEMORY: Final = (
+    "the memory that outlives the daemon cannot be made: {}; it is sparse, but counts as 25 GiB for "
+    "`ulimit -f` and `ulimit -v`: lift those, or mount with -o nokeeper"
+)
 _KEEPER_GONE: Final = ClusterProblem(
     "the keeper of this mount has ended, so the mount cannot outlive its daemon",
     "unmount it and mount it again, when programs can do without it",
 )
 
 
-class KeeperGone(Exception):
-    """The keeper ended before this daemon had begun."""
+class NotBegun(Exception):
+    """This daemon cannot begin: its keeper has ended, or has been told the cause."""
 
 
 class Takeover:
@@ -36,22 +41,26 @@ class Takeover:
 
     def __init__(self) -> None:
         """Tells the keeper that this process is loaded, and blocks until the previous daemon is gone. Raises
-        KeeperGone.
+        NotBegun.
         """
         self._channel = socket.socket(fileno=int(os.environ.pop(CHANNEL_VARIABLE)))
         self._channel.set_inheritable(False)
         send(self._channel, {"is": "loaded", "format": FORMAT})
         message, self._inherited = receive(self._channel)
         if not message:
-            raise KeeperGone
+            raise NotBegun
         self.watchdog_s: float | None = message["watchdog_s"]
         self._keeper_pid: int = message["pid"]
         self.lock = self._inherited.pop("lock", None)
         device = self._inherited.pop("device", None)
         self.is_successor, self.is_keeper_gone = device is not None, False
         inherited = self._inherited.pop
-        self._memory = slots.create() if device is None else (inherited("slots"), inherited("ledger"))
-        self.slots = slots.Slots(*self._memory, device)
+        try:
+            self._memory = slots.create() if device is None else (inherited("slots"), inherited("ledger"))
+            self.slots = slots.Slots(*self._memory, device)
+        except OSError as error:
+            self.report({"error": _NO_MEMORY.format(error.strerror), "exit": _EXIT_SYSTEM})
+            raise NotBegun from None
         self.ledger = self.slots.ledger
         self.facts = self.ledger.table("node")
         self.generation: int = self.facts.get("generation", -1) + 1
@@ -102,6 +111,10 @@ class Takeover:
 
     def alive(self) -> None:
         send(self._channel, {"is": "alive"})
+
+    def stopping(self) -> None:
+        """Tells the keeper of a SIGTERM, which must end the mount even if this daemon is handing over."""
+        send(self._channel, {"is": "stopping"})
 
     def ending(self) -> None:
         """Tells the keeper that the mount ends with this daemon."""

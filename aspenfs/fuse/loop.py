@@ -13,15 +13,15 @@ import importlib.metadata
 import logging
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import pyfuse3
 import trio
 
 from aspenfs import limits
-from aspenfs.fuse import idle
-from aspenfs.fuse.turns import DOZE_S, ReadLock, SessionNursery, WorkerTurns
+from aspenfs.fuse import idle, tap
+from aspenfs.fuse.turns import DONE, DOZE_S, ReadLock, SessionNursery, WorkerTurns
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +63,30 @@ class LoopHook:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(trio if hasattr(trio, name) else trio.lowlevel, name)
+
+
+class _RepeatsFirst:
+    """Stands before `trio` inside pyfuse3 while the tap has requests to repeat. The device need not be
+    readable for those, so it skips the wait. Then it removes itself.
+    """
+
+    def __init__(self, behind: Any) -> None:
+        self._behind, self.lowlevel = behind, self
+
+    def wait_readable(self, fd: int) -> Awaitable[None]:
+        if tap.has_repeats():
+            return DONE
+        vars(pyfuse3)["trio"] = self._behind
+        waiting: Awaitable[None] = self._behind.lowlevel.wait_readable(fd)
+        return waiting
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._behind if hasattr(self._behind, name) else self._behind.lowlevel, name)
+
+
+def read_repeats_first() -> None:
+    """Makes the coming `pyfuse3.main` read the requests of `tap.repeat` at once, with or without the hook."""
+    vars(pyfuse3)["trio"] = _RepeatsFirst(vars(pyfuse3)["trio"])
 
 
 # --- installing ---

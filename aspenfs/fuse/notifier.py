@@ -171,9 +171,11 @@ class Notifier:
             return self._period - 1
 
     def is_finished(self, mark: int) -> bool:
-        """Whether the kernel has carried out all invalidations that were queued before `mark` was taken."""
+        """Whether the kernel has carried out all invalidations that were queued before `mark` was taken.
+        Never after `stop`, which drops invalidations.
+        """
         with self._changed:
-            return min(self._left, default=self._period) > mark
+            return min(self._left, default=self._period) > mark and not self._stopping
 
     def invalidate_inode(self, inode: int, data: bool) -> None:
         """Queues the invalidation of an inode's attributes; with `data` also of its pages or directory

@@ -102,6 +102,7 @@ def _take_over(keeping: Keeping, operations: Operations, notifier: Notifier) -> 
     doubt = notifier.expire_entry if expiry.is_supported() else notifier.invalidate_entry
     for parent, name in keeping.slots.take_over(after_crash=keeping.follows_crash):
         doubt(parent, name)
+    loop.read_repeats_first()
     operations.endless.wake_inherited()
     operations.fs.invalidate_inherited()
 

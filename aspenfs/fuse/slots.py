@@ -28,7 +28,7 @@ _REPEATED_AT, _FIRST_AT = 1 << 15, 1 << 16  # a byte for each slot; the first sl
 _PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")  # of a request; 256 before Linux 6.13
 
 _FORGETS: Final = frozenset({2, 42})
-_UNANSWERED: Final = _FORGETS | {36, 41}  # INTERRUPT, NOTIFY_REPLY
+_UNANSWERED: Final = _FORGETS | {36}  # INTERRUPT
 _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 16, 21, 24, 33
 # They may wait for a request that is not read yet, and can be repeated: SETLK, SETLKW, READDIRPLUS, LSEEK.
 _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
@@ -40,7 +40,6 @@ _U64: Final = struct.Struct("=Q")
 _WRITE_FLAGS: Final = struct.Struct("=20xI8xI")  # of the request, and of the open file
 _WRITE_CACHE: Final = 1  # the pages of a mapping
 _ARGUMENTS_BYTES_MAX: Final = 16 + 2 * 4096  # of a rename
-_NOTIFY_RETRIEVE: Final = 5
 
 
 def create() -> tuple[int, int]:
@@ -148,9 +147,6 @@ class Slots:
             tap.repeat(number)
         if repeated:
             log.info("requests of the previous daemon are repeated: count=%d", len(repeated))
-            # libfuse reads only when the device is readable. This makes the kernel send a request.
-            with contextlib.suppress(OSError):  # it is unmounted
-                tap.send(self.device, 0, _NOTIFY_RETRIEVE, struct.pack("=QQQII", 0, 1, 0, 0, 0))
         return names
 
 

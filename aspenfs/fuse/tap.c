@@ -95,6 +95,11 @@ void tap_repeat(int n)
     repeats[repeat_count++] = n;
 }
 
+int tap_has_repeats(void)
+{
+    return repeat_next < repeat_count;
+}
+
 /* Frees a slot and wipes it, since the request may hold a secret. */
 static void free_slot(int n)
 {
@@ -109,8 +114,7 @@ static void free_slot(int n)
 
 static int takes_reply(uint32_t opcode)
 {
-    return opcode != FUSE_FORGET && opcode != FUSE_BATCH_FORGET && opcode != FUSE_INTERRUPT
-        && opcode != FUSE_NOTIFY_REPLY;
+    return opcode != FUSE_FORGET && opcode != FUSE_BATCH_FORGET && opcode != FUSE_INTERRUPT;
 }
 
 static ssize_t interrupted(void)
@@ -158,8 +162,6 @@ static ssize_t read_through_slot(int fd, void *request, size_t size)
     uint32_t length = slot(n)->len, opcode = slot(n)->opcode;
     if (!takes_reply(opcode))
         unanswered = n;
-    if (opcode == FUSE_NOTIFY_REPLY) /* it has only made the device readable */
-        return interrupted();
     if (opcode == FUSE_INIT && length <= sizeof shared->init)
         memcpy(shared->init, slot(n), length);
     if (opcode == FUSE_WRITE && length > COPIED_BYTES && is_processing_tapped)

@@ -174,6 +174,11 @@ def repeat(slot: int) -> None:
     _library.tap_repeat(slot)
 
 
+def has_repeats() -> bool:
+    """Whether libfuse has yet to read a request that was given to `repeat`."""
+    return bool(_library.tap_has_repeats())
+
+
 def stop_reading() -> None:
     """Leaves all further requests in the kernel, for a successor."""
     ctypes.c_int.in_dll(_library, "tap_is_deaf").value = 1

@@ -35,7 +35,7 @@ class _Done:
         return _NO_STEPS
 
 
-_DONE: Final = _Done()
+DONE: Final = _Done()
 
 
 class _Worker:
@@ -154,10 +154,10 @@ class WorkerTurns:
         worker = self._running
         if self._holder is worker or self._closing:
             self._serving = False
-            return _DONE
+            return DONE
         if self._holder is None:
             self._holder = worker
-            return _DONE
+            return DONE
         return self._park()
 
     async def _park(self) -> None:
@@ -174,7 +174,7 @@ class WorkerTurns:
     def release(self) -> Awaitable[None]:
         # Wakes nobody: whoever read a request goes on to serve it, and most handlers never suspend.
         self._serving = self._holder is self._running
-        return _DONE
+        return DONE
 
     # --- waiting ---
 
@@ -187,7 +187,7 @@ class WorkerTurns:
         worker = self._holder
         assert worker is not None
         if waiter.readable(worker.task, settling=self._settling > 0):
-            return _DONE
+            return DONE
         return self._visit(waiter, worker.task)
 
     def _adopt(self, fd: int) -> None:

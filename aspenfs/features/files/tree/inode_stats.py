@@ -39,6 +39,7 @@ class InodeStats:
         self.keep_atime = keep_atime
         # Inodes without a row that the kernel has not forgotten yet.
         self.deleted: dict[int, Attr] = volume.table("files.deleted", Attr._make)
+        self.in_doubt: set[int] = set()  # open files whose creation may have ended with the previous daemon
         self.atimes: dict[int, int] = {}  # access times that are not written yet
 
     def current(self, ino: int) -> Attr:
@@ -46,6 +47,8 @@ class InodeStats:
         record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
         if record is None:
             ghost = self.deleted.get(ino)
+            if ghost is None and ino in self.in_doubt:
+                raise errors.Lost(f"inode {ino} was not committed when the previous daemon ended")
             if ghost is None:
                 raise errors.NotFound(f"inode {ino}")
             return ghost
@@ -99,6 +102,7 @@ class InodeStats:
 
     def forget(self, ino: int) -> None:
         self.deleted.pop(ino, None)
+        self.in_doubt.discard(ino)
 
     # --- access times ---
 

@@ -438,6 +438,7 @@ class FilesTree(Tree):
 
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
         handles = self.mount.inherited_handles()
+        self.stats.in_doubt = {ino for ino in handles.values() if not self.store.get(layout.inode_key(ino))}
         self.gate.take_over()
         self.orphans.take_over(set(handles.values()).__contains__)
         self.locks.take_over(self.mount.all_inherited_handles())  # it has those of kv/ too
