@@ -1,0 +1,82 @@
+"""The mount of one host of three outlives its daemon."""
+
+import errno
+import fcntl
+import os
+import signal
+
+import pytest
+
+from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import wait_for
+
+SMALL_LOG = True
+
+
+def is_locked(node: Node, name: str) -> bool:
+    return node.sh(f"flock -n files/{name} true || echo locked") == "locked\n"
+
+
+@pytest.mark.parametrize("replace", [Node.restart, Node.crash])
+def test_locks_and_unlinked_files_stay_and_changes_in_the_pause_show(cluster: Cluster, replace) -> None:
+    node = cluster.wait_leader()
+    other = next(each for each in cluster if each is not node)
+    files = node.mountpoint / "files"
+    other.sh("echo old > files/changed; echo held > files/unlinked")
+
+    def change() -> None:  # in this process: a child would close its copies of our files, and wait for that
+        with (other.mountpoint / "files/changed").open("r+") as file:
+            file.write("new\n")
+
+    with (files / "lock").open("wb") as lock, (files / "unlinked").open() as unlinked:
+        changed = os.open(files / "changed", os.O_RDONLY)
+        try:
+            assert os.pread(changed, 9, 0) == b"old\n"
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            other.sh("rm files/unlinked")
+            if replace is Node.crash:
+                os.kill(node.pid, signal.SIGSTOP)
+                change()
+            replace(node)
+            if replace is Node.restart:
+                change()
+            assert wait_for(lambda: os.pread(changed, 9, 0) == b"new\n", 10)
+        finally:
+            os.close(changed)
+        assert is_locked(other, "lock")
+        assert unlinked.read() == "held\n"
+        lock.write(b"under the lock")
+        lock.flush()
+        os.fsync(lock.fileno())
+    assert wait_for(lambda: not is_locked(other, "lock"), 10)
+    assert other.sh("cat files/lock") == "under the lock"
+
+
+def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluster) -> None:
+    node = next(each for each in cluster if each is not cluster.wait_leader())
+    files = node.mountpoint / "files"
+    with (
+        (files / "lost").open("wb", buffering=0) as lost,
+        (files / "synced").open("wb", buffering=0) as synced,
+    ):
+
+        def is_reported() -> bool:
+            """On a busy machine the commit may come before the kill."""
+            synced.write(b"safe")
+            os.fsync(synced.fileno())
+            lost.write(b"x")
+            node.crash()
+            os.fsync(synced.fileno())
+            try:
+                os.fsync(lost.fileno())
+            except OSError as error:
+                return error.errno == errno.EIO
+            assert len((files / "lost").read_bytes()) == lost.tell()
+            return False
+
+        assert any(is_reported() for _ in range(5))
+        assert wait_for(
+            lambda: [row["paths"] for row in node.call("status")["losses"]] == [["files/lost"]], 10
+        )
+        node.restart()
+        os.fsync(lost.fileno())  # each loss is reported once

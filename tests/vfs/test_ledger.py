@@ -1,0 +1,153 @@
+"""The ledger gives a successor what the kernel knows, wherever its daemon dies."""
+
+import random
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.vfs import ledger as ledger_module
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.ledger import HANDLES, WORDS_BYTES, Ledger
+from aspenfs.vfs.tree import Attr, OpenFile, Tree
+
+
+def finish(coroutine):
+    """Returns the result of a coroutine that does not suspend."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    raise AssertionError("it has suspended")
+
+
+class Memory:
+    """A ledger's memory, and what `fuse/tap.c` does with it."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(WORDS_BYTES + (1 << 15)))
+        self.words = self.view[:32].cast("Q")
+        self.waiting: set[int] = set()
+
+    def open(self) -> Ledger:
+        return Ledger(self.view, self.waiting.__contains__, self._discard)
+
+    def _discard(self, start: int, length: int) -> None:
+        self.view[start : start + length] = bytes(length)
+
+    def reply(self, request: int = 2, steps: int = 4) -> None:
+        """Takes so many of the four steps of a reply. With the third the kernel has it."""
+        self.waiting.add(request)
+        if steps >= 1:
+            self.words[3] = request
+        if steps >= 2:
+            self.words[2] = self.words[0]
+        if steps >= 3:
+            self.waiting.remove(request)
+        if steps >= 4:
+            self.words[1] = self.words[2]
+
+
+@pytest.fixture(autouse=True)
+def small_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ledger_module, "GROWTH_BYTES_MIN", 2000)
+
+
+def test_counts_and_handles_are_the_kernels_after_a_death_at_any_step() -> None:
+    draw, memory = random.Random(28), Memory()
+    ledger, counts, handles, notes = memory.open(), {}, {}, {}
+    for request in range(2, 8000, 2):
+        inode, steps, end = draw.randrange(40), draw.choice([0, 1, 2, 3, *[4] * 40]), memory.words[0]
+        if inode in counts and draw.random() < 0.3:
+            del ledger.known[inode]
+            ledger.forgot(inode, counts.pop(inode))
+            ledger.table(HANDLES).pop(inode, None)
+            handles.pop(inode, None)
+            continue
+        ledger.known[inode] = ledger.known.get(inode, 0) + 1
+        ledger.looked_up(inode)
+        ledger.table(HANDLES).setdefault(inode, (request, b"flags"))
+        ledger.table("notes")[inode, b"name"] = notes[inode, b"name"] = request
+        was_compacted = not 0 < memory.words[0] - end < 200
+        memory.reply(request, steps := 4 if was_compacted else steps)
+        if steps >= 3:
+            counts[inode] = counts.get(inode, 0) + 1
+            handles.setdefault(inode, (request, b"flags"))
+        if steps < 4:
+            ledger = memory.open()
+            assert (ledger.known, ledger.table(HANDLES), ledger.table("notes")) == (counts, handles, notes)
+
+
+def test_every_change_of_a_table_is_inherited() -> None:
+    memory = Memory()
+    table = memory.open().table("any")
+    table.update({"cleared": 1})
+    table.clear()
+    table.update([(1, "a"), (2, "b"), (3, "c"), (4, "d")])
+    del table[1]
+    table.pop(2)
+    table.popitem()
+    table.setdefault(5, Attr(*range(11)))
+    assert memory.open().table("any") == {3: "c", 5: tuple(range(11))}
+    assert memory.open().table("any", lambda value: value[0]) == {3: "c", 5: 0}
+
+
+class Counting(Tree):
+    """A tree that numbers its names in memory, and knows nothing of takeovers."""
+
+    name, shows_store = "old", False
+
+    def __init__(self, mount) -> None:
+        self.names = {1: b""}
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        self.names[ino := max(self.names) + 1] = name
+        return await self.getattr(ino)
+
+    async def getattr(self, ino: int) -> Attr:
+        return Attr(ino, 0o100644, 1, 0, 0, 0, len(self.names[ino]), 0, 0, 0, 0)
+
+    async def open(self, ino: int, flags: int, caller) -> OpenFile:
+        return OpenFile()
+
+
+class Adopting(Counting):
+    name, keeps_numbers = "new", True
+
+    def describe(self, ino: int) -> bytes:
+        return self.names[ino]
+
+    def adopt(self, described, last_ino: int) -> None:
+        self.names |= {last_ino: b"", **described}
+
+
+def mounted(memory: Memory, generation: int, *makers) -> FileSystem:
+    filesystem = FileSystem(makers, 0, ledger=memory.open())
+    if generation:
+        filesystem.take_over(generation, is_behind=False)
+    return filesystem
+
+
+def look_up(filesystem: FileSystem, tree: bytes, name: bytes) -> int:
+    return finish(filesystem.lookup(finish(filesystem.lookup(1, tree))[0], name))[0]
+
+
+def first_daemon(memory: Memory) -> tuple[int, int, int]:
+    filesystem = mounted(memory, 0, Counting, Adopting)
+    old, new = look_up(filesystem, b"old", b"a"), look_up(filesystem, b"new", b"abc")
+    handle = finish(filesystem.open(old, 0, None))[0]
+    memory.reply()
+    return old, new, handle
+
+
+def test_no_number_means_another_object_to_a_successor() -> None:
+    memory = Memory()
+    old, new, handle = first_daemon(memory)
+    filesystem = mounted(memory, 1, Adopting, Counting)  # this release has another order
+    later = [look_up(filesystem, tree, b"other") for tree in (b"old", b"new")]
+    assert not {old, new} & {*later}
+    assert finish(filesystem.open(later[0], 0, None))[0] != handle
+    assert finish(filesystem.getattr(new))[1].size == len(b"abc")
+    with pytest.raises(errors.Stale):
+        finish(filesystem.getattr(old))
+    with pytest.raises(errors.Lost):
+        finish(filesystem.file(handle).read(0, 1))
