@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.networks import free_port
 from tests.mount.posix.calls import error, in_child
 
 HOOK = b'events = ["kv.write"]\nwhere.subject = "kv/never"\nexec.command = ["/bin/true"]\n'
@@ -24,7 +25,8 @@ def node():
         allowed = mount.base / "hooks.toml"
         allowed.touch(0o600)
         allowed.write_text(SHELL)
-        yield mount.start(f"hooks={allowed}")
+        # Without a network the kernel would keep the locks itself.
+        yield mount.start(f"hooks={allowed},listen=127.0.0.1:{free_port()}")
 
 
 def is_locked(path, lock):

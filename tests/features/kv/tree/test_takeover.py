@@ -221,7 +221,7 @@ async def test_a_repeated_request_changes_its_key_once(node):
 
 @with_node
 async def test_a_mounted_subtree_goes_on_and_learns_of_new_directories(node):
-    await node.put("a/b/c/f", "a/b/key")
+    await node.put("a/b/a", "a/b/c/f")
     await node.fs.inodes.use_subtree(b"kv/a/b")
     await node.fs.lookup(ROOT_INODE, b"c")
     await node.store.txn([], [delete(b"k/a/b/c/f")])
