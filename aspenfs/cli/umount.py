@@ -1,9 +1,9 @@
 """`umount.fuse.aspen DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`: the helper that umount(8) runs for a mount with
 `_netdev`.
 
-It unmounts and then waits for the daemon to exit. Otherwise systemd would stop the network and unmount the
-state's disk while the daemon is still committing changes and transferring leadership. For other mounts
-umount(8) may not look up the subtype, and then runs no helper.
+It unmounts and then waits for the daemon and its keeper to exit. Otherwise systemd would stop the network and
+unmount the state's disk while the daemon is still committing changes and transferring leadership. For other
+mounts umount(8) may not look up the subtype, and then runs no helper.
 
 The program is a symlink to `mount.aspen`, which dispatches on the name that it was called by.
 """
@@ -12,6 +12,7 @@ import os
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +30,7 @@ def main(arguments: Sequence[str]) -> int:
     """
     options = running_options(arguments[0]) if arguments and "-N" not in arguments else None
     directory = StateDirectory(Path(options.state_dir)) if options is not None else None
-    pid = holder_pid(directory) if directory is not None else None
+    pid = _last_pid(directory) if directory is not None else None
     words = list(arguments)
     if "-t" in words:  # for umount(8) itself it would select mounts
         del words[words.index("-t") : words.index("-t") + 2]
@@ -42,9 +43,17 @@ def main(arguments: Sequence[str]) -> int:
     return code
 
 
+def _last_pid(directory: StateDirectory) -> int | None:
+    """Returns the pid of the keeper, which ends after the daemon, or else that of the daemon."""
+    with suppress(OSError, ValueError):
+        if _has_files(keeper := int(directory.keeper_pid.read_text(encoding="ascii"))):
+            return keeper
+    return holder_pid(directory)
+
+
 def wait_for_end(directory: StateDirectory, pid: int) -> None:
-    """Waits up to ENDING_S for the daemon to exit, but only briefly if it keeps serving, for instance a bind
-    mount.
+    """Waits up to ENDING_S for the process to exit, but only briefly if the daemon keeps serving, for
+    instance a bind mount.
     """
     begun_s = time.monotonic()
     while _has_files(pid):  # its log is open for a moment after it has given up the lock
