@@ -148,7 +148,7 @@ async def _terminate_on(
         slots = keeping.slots if keeping is not None and _stays(keeping) else None
         if slots is not None:
             tap.stop_reading()
-        calls.endless.stop()
+        calls.endless.stop(hands_over=slots is not None)
         pyfuse3.terminate()
         with trio.move_on_after(LAST_REQUESTS_S) as waiting:
             while slots is None or not slots.is_drained:  # noqa: ASYNC110 – the tap frees the slots

@@ -37,6 +37,7 @@ class StreamingFiles:
         self._armed: dict[OpenFile, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
         self._has_waited = trio.Event()
+        self._hands_over = False
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -58,9 +59,9 @@ class StreamingFiles:
                 tap.send(tap.device(), 0, _NOTIFY_POLL, struct.pack("=Q", number))
         self._polled.clear()
 
-    def stop(self) -> None:
-        """Cancels all waiting reads, at the end of the FUSE session."""
-        self._nursery = None
+    def stop(self, *, hands_over: bool = False) -> None:
+        """Cancels all waiting reads, at the end of the FUSE session. At a handover they give EIO."""
+        self._nursery, self._hands_over = None, hands_over
         for scope in self._reads.values():
             scope.cancel()
 
@@ -88,6 +89,8 @@ class StreamingFiles:
         finally:
             del self._reads[request]
             self._arm(file)  # edge-triggered epoll(7) does not poll again before it is notified
+        if self._hands_over:
+            raise errors.Lost("the daemon is replaced while this read waits: open the file again")
         return None
 
     async def poll(self, file: OpenFile, handle: pyfuse3.PollHandle | None) -> int:
