@@ -1,7 +1,8 @@
 """Drafts: the files in a topic's tmp/. A rename into new/ publishes one as a single message, as in a maildir.
 
 Unlike close(2), a rename reports its error to a shell, and a killed writer makes none. Drafts are in the
-memory of this daemon only.
+memory of this daemon only. Its successor inherits their names, as drafts that give EIO until they are
+truncated: otherwise `>>` would begin a new one, and the rest of a message would pass for a message.
 """
 
 from itertools import count
@@ -37,21 +38,24 @@ class UnpublishedBudget:
 
 
 class MessageDraft:
-    def __init__(self, serial: int, caller: Caller, budget: UnpublishedBudget, clock: Clock) -> None:
-        self.serial, self.owner, self._clock = serial, (caller.uid, caller.gid), clock
+    def __init__(self, serial: int, owner: tuple[int, int], budget: UnpublishedBudget, clock: Clock) -> None:
+        self.serial, self.owner, self._clock = serial, owner, clock
         self.buffer = budget.new_buffer()
-        self._is_gone = False
+        self._is_gone = self.is_lost = False
         self.written_ns = clock.time_ns()
 
     def check(self) -> None:
         if self._is_gone:
             raise errors.Stale("the file was published or removed")
+        if self.is_lost:
+            raise errors.Lost("the file was in the memory of the previous daemon: write it again")
 
     def before_change(self) -> None:
         self.check()
         self.written_ns = self._clock.time_ns()
 
     def truncate(self, size: int) -> None:
+        self.is_lost &= size > 0
         self.before_change()
         self.buffer.resize(size)
 
@@ -79,9 +83,20 @@ class MessageDraftFile(BufferedFile):
 
 
 class MessageDrafts:
-    def __init__(self, budget: UnpublishedBudget, clock: Clock) -> None:
+    def __init__(
+        self, budget: UnpublishedBudget, clock: Clock, records: dict[tuple[int, bytes], tuple[int, int, int]]
+    ) -> None:
+        """`records` is a table of the ledger, with the serial, uid and gid of each draft."""
+        self._records = records
         self._budget, self._clock, self._serials = budget, clock, count(1)
         self._named: dict[tuple[int, bytes], MessageDraft] = {}  # by the id of the topic, and name
+
+    def adopt(self, last_serial: int) -> None:
+        """Takes over the names of the previous daemon's drafts. New serials are above `last_serial`."""
+        for key, (serial, uid, gid) in self._records.items():
+            draft = self._named[key] = MessageDraft(serial, (uid, gid), self._budget, self._clock)
+            draft.is_lost, last_serial = True, max(last_serial, serial)
+        self._serials = count(last_serial + 1)
 
     def names(self, topic_id: int) -> list[bytes]:
         return [name for topic, name in self._named if topic == topic_id]
@@ -103,12 +118,14 @@ class MessageDrafts:
         if len(self._named) >= DRAFTS_MAX:
             raise errors.NoSpace(f"{DRAFTS_MAX} files wait in topics/*/tmp/: remove some")
         draft = self._named[topic_id, name] = MessageDraft(
-            next(self._serials), caller, self._budget, self._clock
+            next(self._serials), (caller.uid, caller.gid), self._budget, self._clock
         )
+        self._records[topic_id, name] = draft.serial, *draft.owner
         return draft
 
     def remove(self, topic_id: int, name: bytes) -> None:
         if draft := self._named.pop((topic_id, name), None):
+            del self._records[topic_id, name]
             draft.discard()
 
     def expire(self) -> None:

@@ -6,7 +6,7 @@ errors, and a writer that is killed in the middle of a line closes its files too
 
 import codecs
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Final
@@ -28,15 +28,34 @@ class LineFile(OpenFile):
     """An open file that publishes each written line, or applies it as a verdict on a delivery.
 
     It needs no lock, because the kernel sends one write of an inode at a time.
+
+    It outlasts a handover between two lines. After a crash it gives EIO if it has been written to, because
+    the successor repeats a write that was under way. `changed` is `Mount.file_changed`.
     """
 
     direct_io = needs_flush = True
 
-    def __init__(self, topics: Topics, place: TopicPath, budget: UnpublishedBudget, pid: int) -> None:
+    def __init__(
+        self,
+        topics: Topics,
+        place: TopicPath,
+        budget: UnpublishedBudget,
+        pid: int,
+        changed: Callable[[OpenFile], None],
+        *,
+        is_begun: bool = False,
+    ) -> None:
         self._topics, self._place, self._pid = topics, place, pid
         self._unfinished = budget.new_buffer()
-        self._may_be_marked = place.kind is not TopicPathKind.PUBLISH  # whose lines may begin with any bytes
+        # The lines of `publish` may begin with any bytes.
+        self._may_be_marked = place.kind is not TopicPathKind.PUBLISH and not is_begun
         self._recoder: text_encoding.Recoder | None = None
+        self._changed, self._is_writing, self._is_written = changed, False, False
+
+    def describe(self) -> tuple[int, bool] | None:
+        if self._is_writing or self._unfinished or not self._unfinished.is_whole or self._recoder:
+            return None
+        return self._pid, not self._may_be_marked
 
     async def read(self, offset: int, size: int) -> bytes:
         return b""
@@ -46,13 +65,19 @@ class LineFile(OpenFile):
     ) -> int:
         self._unfinished.check()
         is_whole = not self._unfinished and data.endswith(b"\n")
+        self._is_writing = True  # it stays so if the write is cancelled
+        if not self._is_written:
+            self._is_written = True
+            self._changed(self)
         try:
             if lines := self._split(self._recoded(data)):
                 await (self._decide(lines) if self._place.group else self._publish(lines))
         except errors.AspenError as error:
+            self._is_writing = False
             if not is_whole:  # the rest of a line would pass for a line
                 self._unfinished.refuse(error)
             raise
+        self._is_writing = False
         return len(data)
 
     def _recoded(self, data: bytes) -> bytes:

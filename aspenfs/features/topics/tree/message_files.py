@@ -30,6 +30,9 @@ class PayloadFile(OpenFile):
     def __init__(self, topics: Topics, chunks: RefcountedChunks, message: StoredMessage) -> None:
         self._store, self._chunks, self._message = topics.store, chunks, message
 
+    def describe(self) -> tuple[()]:
+        return ()  # the inode names the message
+
     async def read(self, offset: int, size: int) -> bytes:
         end = min(offset + size, self._message.size)
         if not self._message.upload or offset >= end:

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import stat
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
@@ -32,10 +32,17 @@ _RECEIVE: Final = re.compile(rb"receive(?:-(0|[1-9][0-9]?))?")  # with the secon
 _RECEIVE_S, _RECEIVE_S_MAX = 1, 60
 
 
+class _FiguresFile(FrozenFile):
+    """An open `info`, `lag` or `skipped`, whose text the daemon's successor inherits."""
+
+    def describe(self) -> bytes:
+        return self.content
+
+
 class TopicsTree(Tree):
     name = "topics"
     root = ROOT_INO
-    writable = True
+    writable = keeps_numbers = True
     entry_timeout_s = attr_timeout_s = 0.0
 
     def __init__(self, topics: Topics, resources: Resources) -> None:
@@ -43,7 +50,7 @@ class TopicsTree(Tree):
         self._chunks = resources.chunks
         self._inodes = InodeTable(TopicPath(TopicPathKind.ROOT))
         self._budget, self._streams = UnpublishedBudget(), TopicStreamFiles(topics)
-        self._drafts = MessageDrafts(self._budget, resources.clock)
+        self._drafts = MessageDrafts(self._budget, resources.clock, resources.mount.table("topics drafts"))
         self._mounted_ns = resources.clock.time_ns()
 
     # --- names and attributes ---
@@ -182,7 +189,7 @@ class TopicsTree(Tree):
             _check_writable(place)
         match place.kind:
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
-                return FrozenFile(self._text(place))
+                return _FiguresFile(self._text(place))
             case TopicPathKind.MESSAGE:
                 payload = PayloadFile(self.topics, self._chunks, self._message(place))
                 # A node alone shows messages before they are durable.
@@ -199,7 +206,7 @@ class TopicsTree(Tree):
                 if flags & os.O_TRUNC:
                     draft.truncate(0)
                 return MessageDraftFile(draft)
-        return LineFile(self.topics, place, self._budget, caller.pid)
+        return LineFile(self.topics, place, self._budget, caller.pid, self._resources.mount.file_changed)
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         """Truncates a draft. Its mode, owner and times, which `cp -p` and `mv` set, are ignored: a message
@@ -254,6 +261,7 @@ class TopicsTree(Tree):
             raise errors.NotPermitted("a file in tmp/ can only move to new/")
         self._admit(target, caller)
         draft = self._drafts.named(source.topic_id, name)
+        draft.check()
         await self.topics.publish(target.topic, [TopicMessage(draft.buffer.whole_for_rename())])
         self._drafts.remove(source.topic_id, name)
 
@@ -264,6 +272,7 @@ class TopicsTree(Tree):
         if place.kind is TopicPathKind.ROOT:
             await self.topics.create(text)
         elif place.kind is TopicPathKind.GROUPS:
+            place.find(self.topics)
             await self.topics.create_group(place.topic, text)
         else:
             raise errors.NotPermitted("mkdir creates a topic in topics/, or a group in groups/")
@@ -271,6 +280,29 @@ class TopicsTree(Tree):
 
     async def rmdir(self, parent: int, name: bytes) -> None:
         raise errors.NotPermitted("`aspen topic` deletes topics and groups")
+
+    # --- takeover ---
+
+    def describe(self, ino: int) -> tuple[Any, ...]:
+        place = self._inodes.item(ino)
+        return place.kind.name, *place[1:]
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        places = {ino: TopicPath(TopicPathKind[kind], *rest) for ino, (kind, *rest) in described.items()}
+        self._inodes.adopt(places, last_ino)
+        serials = [place.number for place in places.values() if place.kind is TopicPathKind.DRAFT]
+        self._drafts.adopt(max(serials, default=0))
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        place = self._inodes.item(ino)
+        match place.kind:
+            case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
+                return _FiguresFile(description)
+            case TopicPathKind.MESSAGE:
+                place.find(self.topics)
+                return PayloadFile(self.topics, self._chunks, self._message(place))
+        (pid, is_begun), changed = description, self._resources.mount.file_changed
+        return LineFile(self.topics, place, self._budget, pid, changed, is_begun=is_begun)
 
 
 def _check_writable(place: TopicPath) -> None:

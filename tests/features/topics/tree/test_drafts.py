@@ -14,7 +14,7 @@ from tests.kv.subject import FakeClock
 
 def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
     clock = FakeClock()
-    drafts = MessageDrafts(UnpublishedBudget(), clock)
+    drafts = MessageDrafts(UnpublishedBudget(), clock, {})
     caller: Any = SimpleNamespace(uid=0, gid=0)
     used, idle, *_ = (drafts.create(1, b"%d" % number, caller) for number in range(DRAFTS_MAX))
     for name, error in ((b"0", errors.AlreadyExists), (b"more", errors.NoSpace)):
@@ -31,7 +31,7 @@ def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
 
 def test_drafts_share_one_limit_of_bytes() -> None:
     with patch("aspenfs.features.topics.tree.drafts.UNPUBLISHED_BYTES_MAX", 10):
-        drafts = MessageDrafts(UnpublishedBudget(), FakeClock())
+        drafts = MessageDrafts(UnpublishedBudget(), FakeClock(), {})
     first, second = (drafts.create(1, name, ROOT) for name in (b"a", b"b"))
     first.buffer.write(0, bytes(10))
     with pytest.raises(errors.NoSpace):

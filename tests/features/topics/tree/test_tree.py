@@ -9,6 +9,7 @@ from aspenfs import errors
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage
 from aspenfs.features.topics.tree.tree import TopicsTree
+from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Usage
 from tests.features.subject import Mounted, User
 from tests.features.topics.core.test_api import Node, alone
@@ -18,7 +19,7 @@ EXCHANGE = 2
 
 async def mounted(node: Node) -> Mounted:
     """With the topic t and its group g."""
-    at = Mounted(TopicsTree(node.topics, Mock(clock=node.clock, uid=0, gid=0)))
+    at = Mounted(TopicsTree(node.topics, Mock(clock=node.clock, uid=0, gid=0, mount=Mount())))
     await at.mkdir(b"t")
     await at.mkdir(b"t/groups/g")
     return at

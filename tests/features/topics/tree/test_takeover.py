@@ -1,0 +1,78 @@
+"""topics/ under a daemon's successor, without a kernel."""
+
+import os
+from unittest.mock import Mock, patch
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import TopicMessage
+from aspenfs.features.topics.tree.tree import TopicsTree
+from tests.features.topics.core.test_api import Node, alone
+from tests.vfs.successors import Successors
+
+
+async def mounted(node: Node) -> Successors:
+    await node.topics.create("t")
+    return Successors(
+        lambda mount: TopicsTree(node.topics, Mock(clock=node.clock, uid=0, gid=0, mount=mount))
+    )
+
+
+def payloads(topics: Topics) -> list[bytes]:
+    return [topics.read("t", 0, at)[0].inline for at in range(topics.topic("t").partitions[0].end)]
+
+
+@alone
+async def test_numbers_and_open_messages_stay_but_never_mean_a_new_topic(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    await topics.publish("t", [TopicMessage(b"old")])
+    inode, message, info = await at.inode("t/0"), await at.open("t/0/0"), await at.open("t/info")
+    text = await at.read(info)
+    at.crash()
+    assert (await at.inode("t/0"), await at.read(message), await at.read(info)) == (inode, b"old", text)
+    await topics.delete("t")
+    await topics.create("t")
+    await topics.publish("t", [TopicMessage(b"new")])
+    at.crash()
+    assert await at.inode("t/0") != inode
+    with pytest.raises(errors.NotFound):
+        await at.fs.getattr(inode)
+    with pytest.raises(errors.Lost):
+        await at.read(message)
+
+
+@alone
+async def test_a_draft_gives_eio_until_it_is_written_again(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    fh, removed = await at.create("t/tmp/a", b"first half"), await at.create("t/tmp/b", b"")
+    inodes = {at.fs.handles[one].inode for one in (fh, removed)}
+    await at.fs.unlink(*await at.entry("t/tmp/b"))
+    at.restart()
+    appending = await at.open("t/tmp/a", os.O_WRONLY | os.O_APPEND)
+    for call in (at.write(fh, b"x"), at.write(appending, b"x"), at.rename("t/tmp/a", "t/new/a")):
+        with pytest.raises(errors.Lost):
+            await call
+    assert at.fs.handles[await at.create("t/tmp/c", b"")].inode not in inodes
+    await at.write(await at.open("t/tmp/a", os.O_WRONLY | os.O_TRUNC), b"whole")
+    await at.rename("t/tmp/a", "t/new/a")
+    assert payloads(topics) == [b"whole"]
+
+
+@alone
+async def test_a_publisher_goes_on_unless_a_line_could_be_cut_or_repeated(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    whole, cut, cancelled, unused = [await at.open("t/publish", os.O_WRONLY) for _ in range(4)]
+    await at.write(whole, b"1\n")
+    await at.write(cut, b"half")
+    with patch.object(topics, "publish", side_effect=TimeoutError), pytest.raises(TimeoutError):
+        await at.write(cancelled, b"perhaps\n")
+    at.restart()
+    await at.write(whole, b"2\n")
+    at.crash()
+    for fh in (whole, cut, cancelled):
+        with pytest.raises(errors.Lost):
+            await at.write(fh, b"2\n")
+    await at.write(unused, b"3\n")
+    assert payloads(topics) == [b"1", b"2", b"3"]
