@@ -39,6 +39,10 @@ class InodeTable(Generic[T]):
             if ino != ROOT_INO and self._numbers.setdefault(self._key(items[ino]), ino) == ino:
                 self._items[ino] = items[ino]
 
+    def replace(self, ino: int, item: T) -> None:
+        """Gives an inode another item with the same key."""
+        self._items[ino] = item
+
     def known(self, key: Hashable) -> int | None:
         """Returns the inode number for `key`, or None if it has none."""
         return self._numbers.get(key)

@@ -32,9 +32,9 @@ class ApparentOwner:
     The callback `changed` drops the attributes from the kernel's cache.
     """
 
-    def __init__(self, monotonic_ns: Callable[[], int], changed: Callable[[], None]) -> None:
+    def __init__(self, monotonic_ns: Callable[[], int], changed: Callable[[], None], user: UserIds) -> None:
         self._now, self._changed = monotonic_ns, changed
-        self.user = UserIds(0, 0)
+        self.user = user
         self.is_shared = False
         self._visit_ns = self._other_ns = monotonic_ns() - RECENT_VISIT_NS
 
@@ -62,10 +62,10 @@ class MountedRepository:
         people: PrincipalResolver,
         fresh: Callable[[], Awaitable[None]],
         owner: ApparentOwner,
+        local: LocalFileTable,
     ) -> None:
         self.forge, self.id, self.host, self.people = forge, identity, host, people
-        self.fresh, self.owner = fresh, owner
-        self.local = LocalFileTable()
+        self.fresh, self.owner, self.local = fresh, owner, local
         # The changes that the update hook has accepted, by uid, push and ref.
         self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
         # The names of stored packs, by a library's name for them.

@@ -5,12 +5,14 @@ may therefore cache pages, and still shows nothing stale, because it looks each 
 reason, a directory whose entries other hosts can change gets a new number for each version of its entries.
 """
 
+import hashlib
 import stat
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 
 ALWAYS_S: Final = 600.0  # for what cannot change as long as its directory is that one
@@ -29,10 +31,12 @@ LASTING: Final = ForgeCacheTimeouts(ALWAYS_S, 5.0)
 
 class ForgeNode:
     """A file or directory below forge/. `tree.py` passes the kernel's calls to it. Equal `key`s share one
-    inode.
+    inode, also across a takeover (`takeover.py`), so a key consists of values for the ledger unless the node
+    exists only in memory.
     """
 
     key: Hashable
+    route: bytes | None = None  # below forge/NAME/: the path from there by which it was looked up
     kept = NAME_ANEW
     listing_version: int | None = None  # 0: the names never change
 
@@ -108,13 +112,26 @@ class ForgeNode:
         raise self.refusal()
 
 
+class OpenFixedFile(BytesFile):
+    def describe(self) -> tuple[()]:
+        return ()  # the inode names the content
+
+
 class OpenRangeFile(OpenFile):
     def __init__(self, read: Callable[[int, int], Awaitable[bytes]], start: int, size: int) -> None:
         self._read, self._start, self._size = read, start, size
 
+    def describe(self) -> tuple[()]:
+        return ()  # the inode names the content
+
     async def read(self, offset: int, size: int) -> bytes:
         length = min(size, self._size - offset)
         return await self._read(self._start + offset, length) if length > 0 else b""
+
+
+def describe_reader(caller: Caller, content: bytes) -> tuple[int, int, bytes]:
+    """Returns `OpenFile.describe` for a reader of a file whose content may differ at each open."""
+    return caller.uid, caller.gid, hashlib.sha256(content).digest()
 
 
 def file_attr(ino: int, size: int, time_ns: int, mode: int = 0o444, uid: int = 0, gid: int = 0) -> Attr:

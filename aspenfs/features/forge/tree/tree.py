@@ -1,6 +1,6 @@
 """ForgeTree: the directory forge/ of a mount. It passes each call to a method of a node (`nodes.py`)."""
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -10,11 +10,13 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.files import BareDirectory, directory_key, top_key
 from aspenfs.features.forge.tree.bare.layout import LASTING_DIRECTORIES
-from aspenfs.features.forge.tree.bare.local_files import ForgeHost
+from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
+from aspenfs.features.forge.tree.browse.workspace import workspace_of
 from aspenfs.features.forge.tree.folders import RepositoryFolder
-from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository
+from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
 from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedFile, describe
 from aspenfs.kv.types import Event
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.mount import Mount
@@ -30,7 +32,7 @@ class ForgeTree(Tree):
     root = ROOT_INO
     entry_timeout_s = 0.0
     attr_timeout_s = 0.05
-    writable = True
+    writable = keeps_numbers = True
     keyspaces = (rows.KEYSPACE,)
     shows_store = False  # it waits for a barrier itself, before it reports refs
 
@@ -46,23 +48,32 @@ class ForgeTree(Tree):
         self._listings: dict[int, Sequence[bytes]] = {}  # of directories that are read
         self._opened: dict[int, Sequence[bytes]] = {}  # the names at the last OPENDIR
         self._areas: dict[bytes, MountedRepository] = {}
-        self._inodes = InodeTable[ForgeNode](
-            RepositoryFolder(forge, self.area, mount.barrier), attrgetter("key")
-        )
+        self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
+        workspace_of(forge).record_drafts(mount.table("forge drafts"))
+        self._inodes = InodeTable[ForgeNode](self._folder(""), attrgetter("key"))
+        self._has_inherited = False
 
     def area(self, name: str) -> MountedRepository:
         """Returns this mount's state for the named repository. Raises NotFound if there is no such
         repository.
         """
-        identity = self.forge.find(name).id
+        return self._area_of(self.forge.find(name).id)
+
+    def _area_of(self, identity: bytes) -> MountedRepository:
         area = self._areas.get(identity)
         if area is None:
-            owner = ApparentOwner(self.forge.clock.monotonic_ns, partial(self._owner_changed, identity))
-            area = MountedRepository(self.forge, identity, self.host, self.people, self._mount.barrier, owner)
+            self.forge.by_id(identity)  # it may have been deleted
+            user = UserIds(*self._owners.get(identity, (0, 0)))
+            owner = ApparentOwner(self.forge.clock.monotonic_ns, partial(self._owner_changed, identity), user)
+            local = LocalFileTable(identity, self._local_records)
+            area = MountedRepository(
+                self.forge, identity, self.host, self.people, self._mount.barrier, owner, local
+            )
             self._areas[identity] = area
         return area
 
     def _owner_changed(self, identity: bytes) -> None:
+        self._owners[identity] = tuple(self._areas[identity].owner.user)
         self._drop_attributes(top_key(identity, self.forge.by_id(identity).settings.name))
         for path in LASTING_DIRECTORIES:
             self._drop_attributes(directory_key(identity, path))
@@ -77,31 +88,51 @@ class ForgeTree(Tree):
     # --- looking ---
 
     def _attr(self, node: ForgeNode) -> Attr:
-        return node.attr(self._inodes.number(node))
+        ino = self._inodes.number(node)
+        if self._has_inherited and isinstance(self._inodes.item(ino), InheritedNode):
+            self._inodes.replace(ino, node)
+        return node.attr(ino)
+
+    async def _node(self, ino: int, caller: Caller | None = None) -> ForgeNode:
+        """Returns the node of an inode. One of the previous daemon is made at its first use."""
+        node = self._inodes.item(ino)
+        if isinstance(node, InheritedNode):
+            made = await node.restore(self._area_of, self._folder, caller)
+            if self._inodes.item(ino) is node:
+                self._inodes.replace(ino, made)
+            return self._inodes.item(ino)
+        return node
+
+    def _folder(self, path: str) -> RepositoryFolder:
+        return RepositoryFolder(self.forge, self.area, self._mount.barrier, path)
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        above = self._inodes.item(parent)
+        above = await self._node(parent, caller)
         await above.enter(caller)
-        return self._attr(await above.find(name, caller))
+        return self._attr(_routed(await above.find(name, caller), above, name))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        found = await self._inodes.item(ino).find_all(names)
+        above = await self._node(ino)
+        found = await above.find_all(names)
         # Numbered after the last await: until then the kernel may forget any of them.
-        return [self._attr(node) if node else None for node in found]
+        return [
+            self._attr(_routed(node, above, name)) if node else None
+            for name, node in zip(names, found, strict=True)
+        ]
 
     async def getattr_by(self, ino: int, caller: Caller | None) -> Attr:
-        node = self._inodes.item(ino)
+        node = await self._node(ino, caller)
         await node.refresh(caller)
         return node.attr(ino)
 
     async def getattr(self, ino: int) -> Attr:
-        return self._inodes.item(ino).attr(ino)
+        return (await self._node(ino)).attr(ino)
 
     async def prepare_listing(self, ino: int) -> None:
-        node = self._inodes.item(ino)
+        node = await self._node(ino)
         await node.enter()
         self._listings[ino] = await node.names()
 
@@ -118,7 +149,7 @@ class ForgeTree(Tree):
 
         Every git process lists refs/, which rarely changes: it shows only symbolic refs and locks.
         """
-        node = self._inodes.item(ino)
+        node = await self._node(ino)
         if not isinstance(node, BareDirectory) or not node.path.startswith(b"refs"):
             return None
         former, self._opened[ino] = self._opened.get(ino), await node.names()
@@ -132,32 +163,32 @@ class ForgeTree(Tree):
         return self._usage()
 
     async def readlink(self, ino: int) -> bytes:
-        return await self._inodes.item(ino).readlink()
+        return await (await self._node(ino)).readlink()
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
-        found = self._inodes.item(ino).xattrs().get(name)
+        found = (await self._node(ino)).xattrs().get(name)
         if found is None:
             raise errors.NoAttribute(name)
         return found
 
     async def listxattr(self, ino: int) -> Sequence[bytes]:
-        return list(self._inodes.item(ino).xattrs())
+        return list((await self._node(ino)).xattrs())
 
     # --- files ---
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
-        node = self._inodes.item(ino)
+        node = await self._node(ino, caller)
         await node.enter(caller)
         return await node.open(flags, caller)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
-        node, opened = await self._inodes.item(parent).create(name, mode, flags, caller)
+        node, opened = await (await self._node(parent, caller)).create(name, mode, flags, caller)
         return self._attr(node), opened
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        node = self._inodes.item(ino)
+        node = await self._node(ino, caller)
         await node.setattr(wanted, caller)
         return node.attr(ino)
 
@@ -167,13 +198,13 @@ class ForgeTree(Tree):
     # --- names ---
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        return self._attr(await self._inodes.item(parent).mkdir(name, caller))
+        return self._attr(await (await self._node(parent, caller)).mkdir(name, caller))
 
     async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
-        await self._inodes.item(parent).unlink(name, _known(caller))
+        await (await self._node(parent, caller)).unlink(name, _known(caller))
 
     async def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
-        await self._inodes.item(parent).rmdir(name, _known(caller))
+        await (await self._node(parent, caller)).rmdir(name, _known(caller))
 
     async def rename(
         self,
@@ -184,12 +215,37 @@ class ForgeTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        target = self._inodes.item(new_parent)
-        await self._inodes.item(parent).rename(name, target, new_name, flags, _known(caller))
+        target = await self._node(new_parent, caller)
+        await (await self._node(parent, caller)).rename(name, target, new_name, flags, _known(caller))
 
     async def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        node = await self._node(ino, caller)
+        return self._attr(await (await self._node(parent, caller)).link(node, name, _known(caller)))
+
+    # --- takeover ---
+
+    def describe(self, ino: int) -> tuple[Any, ...]:
+        return describe(self._inodes.item(ino))
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        self._inodes.adopt({ino: InheritedNode(one) for ino, one in described.items()}, last_ino)
+        self._has_inherited = True
+        for (identity, path), record in list(self._local_records.items()):
+            try:
+                self._area_of(identity).local.adopt(path, record, self.host)
+            except errors.Stale:
+                del self._local_records[identity, path]
+        self.drop_abandoned()
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        if len(description) != 1:
+            return ReopenedFile(partial(self._node, ino), description)
+        # The writer of a field. If it has closed the file already, only the file `error` can report the loss.
+        reason = "the daemon was replaced while a file was open for writing: write it again"
         node = self._inodes.item(ino)
-        return self._attr(await self._inodes.item(parent).link(node, name, _known(caller)))
+        if isinstance(node, InheritedNode):
+            workspace_of(self.forge).note_refusal(node.repository, description[0], reason + "\n")
+        raise errors.Lost(reason)
 
     # --- life ---
 
@@ -200,6 +256,7 @@ class ForgeTree(Tree):
                     top_key(event.previous.value, event.key.removeprefix(rows.NAME).decode())
                 )
             elif event.key.startswith(rows.SETTINGS):
+                self._owners.pop(event.key.removeprefix(rows.SETTINGS), None)
                 area = self._areas.pop(event.key.removeprefix(rows.SETTINGS), None)
                 if area is not None:
                     area.local.drop_all()
@@ -216,6 +273,12 @@ class ForgeTree(Tree):
 
     def replaced(self) -> None:
         self.forge.forget()
+
+
+def _routed(node: ForgeNode, above: ForgeNode, name: bytes) -> ForgeNode:
+    if above.route is not None:
+        node.route = b"%b/%b" % (above.route, name)
+    return node
 
 
 def _known(caller: Caller | None) -> Caller:

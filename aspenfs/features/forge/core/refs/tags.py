@@ -3,6 +3,7 @@
 Objects never change, so each result is cached for as long as a ref points to the object.
 """
 
+import hashlib
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -31,17 +32,18 @@ class PeeledTarget(NamedTuple):
 
 
 class PackedRefs(NamedTuple):
-    """All refs as of one `Refs.version`, and the file packed-refs that lists them."""
+    """All refs as of one `Refs.version`, and the file packed-refs that lists them, with its digest."""
 
     version: int
     refs: Sequence[tuple[bytes, bytes]]
     content: bytes
+    digest: bytes
 
 
 class _Cache:
     def __init__(self) -> None:
         self.targets: dict[bytes, PeeledTarget] = {}
-        self.packed = PackedRefs(-1, (), b"")
+        self.packed = PackedRefs(-1, (), b"", b"")
         self.newest: tuple[int, Sequence[bytes]] = -1, ()
 
 
@@ -58,7 +60,8 @@ async def packed_refs(repository: Repository) -> PackedRefs:
     refs = list(repository.refs.known.items())
     targets, is_complete = await _read_targets(repository, refs)
     peeled = {identity: target.peeled for identity, target in targets.items() if target.peeled != identity}
-    cache.packed = PackedRefs(version, refs, packed.render(refs, peeled if is_complete else None))
+    content = packed.render(refs, peeled if is_complete else None)
+    cache.packed = PackedRefs(version, refs, content, hashlib.sha256(content).digest())
     return cache.packed
 
 

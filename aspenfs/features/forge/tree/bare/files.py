@@ -11,6 +11,7 @@ All users share the inodes, so each open and each change checks the policy, rega
 """
 
 import os
+import zlib
 from collections.abc import Hashable, Sequence
 from typing import Final
 
@@ -36,11 +37,11 @@ from aspenfs.features.forge.tree.nodes import (
     LASTING,
     ForgeCacheTimeouts,
     ForgeNode,
+    OpenFixedFile,
     OpenRangeFile,
     directory_attr,
     file_attr,
 )
-from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, OpenFile, SetAttr
 
@@ -74,28 +75,39 @@ class FixedContentFile(BareNode):
         kept: ForgeCacheTimeouts = ForgeNode.kept,
     ) -> None:
         self.area, self.key, self.kept = area, (area.id, key), kept
-        self._content, self._time_ns = content, area.time_ns
+        self.content, self._time_ns = content, area.time_ns
 
     def attr(self, ino: int) -> Attr:
-        return file_attr(ino, len(self._content), self._time_ns)
+        return file_attr(ino, len(self.content), self._time_ns)
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         _check_reads(flags)
-        return BytesFile(self._content)
+        return OpenFixedFile(self.content)
 
 
 class StoredObjectFile(BareNode):
-    """A stored pack, pack index or loose object as a read-only file."""
+    """A stored pack, pack index or loose object as a read-only file. `name` is that of its row."""
 
     def __init__(
-        self, area: MountedRepository, path: bytes, content: StoredBytes, kept: ForgeCacheTimeouts
+        self,
+        area: MountedRepository,
+        path: bytes,
+        name: bytes,
+        content: StoredBytes,
+        kept: ForgeCacheTimeouts,
     ) -> None:
         stored = content.stored
         self.area, self.key, self.kept = area, (area.id, path, stored.created_ns, stored.retired_ns), kept
-        self._content = content
+        self.path, self.name, self._content = path, name, content
         self._start, self._size = (
             (stored.size, stored.index_size) if path.endswith(b".idx") else (0, stored.size)
         )
+
+    @property
+    def checksum(self) -> int:
+        """A checksum that distinguishes a loose object from the same one in another compression."""
+        stored = self._content.stored
+        return zlib.crc32(stored.inline or b"".join(stored.digests[-1:]), stored.size & 0xFFFFFFFF)
 
     def attr(self, ino: int) -> Attr:
         return file_attr(ino, self._size, self._content.stored.created_ns)
@@ -135,6 +147,7 @@ class LocalFileNode(BareNode):
         return file_attr(ino, local.size, local.time_ns, local.mode, local.uid, local.gid)
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
+        self.local.check_kept()
         if flags & os.O_TRUNC:
             self.local.truncate(0)
         return OpenLocalFile(self.local)
@@ -191,7 +204,7 @@ class BareDirectory(BareNode):
         if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
             raise NeverThere(path)
         if path == b"config":
-            return FixedContentFile(area, path, CONFIG, LASTING)
+            return FixedContentFile(area, (path, CONFIG), CONFIG, LASTING)
         if path == b"description":
             text = area.repository.settings.description.encode() + b"\n"
             return FixedContentFile(area, (path, text), text)
@@ -204,10 +217,9 @@ class BareDirectory(BareNode):
         that.
         """
         lock = self.area.local.file(b"packed-refs.lock")
-        if lock is not None and caller is not None and caller.pid and lock.pid == caller.pid:
-            return FixedContentFile(self.area, lock, lock.packed)
-        found = await packed_refs(self.area.repository)
-        return FixedContentFile(self.area, (b"packed-refs", found.version, len(found.content)), found.content)
+        is_locker = lock is not None and caller is not None and caller.pid and lock.pid == caller.pid
+        found = (lock.packed if lock and is_locker else None) or await packed_refs(self.area.repository)
+        return FixedContentFile(self.area, (b"packed-refs", found.digest), found.content)
 
     def _ref(self, path: bytes) -> ForgeNode:
         area = self.area
@@ -226,8 +238,8 @@ class BareDirectory(BareNode):
             if path in area.local.made or area.has_loose(bytes.fromhex(path[-2:].decode())):
                 return BareDirectory(area, path)
         elif matched := LOOSE_FILE.fullmatch(path):
-            content = repository.content(rows.LOOSE, bytes.fromhex((matched[1] + matched[2]).decode()))
-            return StoredObjectFile(area, path, content, ForgeNode.kept)
+            name = bytes.fromhex((matched[1] + matched[2]).decode())
+            return StoredObjectFile(area, path, name, repository.content(rows.LOOSE, name), ForgeNode.kept)
         elif matched := PACK_FILE.fullmatch(path):
             given = bytes.fromhex(matched[1].decode())
             name = area.pack_names.get(given) or given
@@ -236,7 +248,7 @@ class BareDirectory(BareNode):
             is_pushing = caller is not None and area.local.unfinished[caller.uid]
             if stored is not None and not (stored.retired_ns and is_pushing):
                 kept = ForgeNode.kept if stored.retired_ns or name != given else LASTING
-                return StoredObjectFile(area, path, repository.git_objects.content(name, stored), kept)
+                return StoredObjectFile(area, path, name, repository.git_objects.content(name, stored), kept)
         raise errors.NotFound(path)
 
     async def names(self) -> Sequence[bytes]:
@@ -315,7 +327,7 @@ class QuarantineDirectory(BareDirectory):
 
     def __init__(self, area: MountedRepository, path: bytes, local: LocalDirectory) -> None:
         super().__init__(area, path)
-        self.key, self._local = local, local
+        self.key, self._local = (area.id, path, local.pid, local.time_ns), local
         self.kept = LASTING  # it gets no other name
 
     def attr(self, ino: int) -> Attr:
@@ -337,7 +349,7 @@ class GitDirectory(BareDirectory):
 
     def __init__(self, area: MountedRepository, name: str) -> None:
         super().__init__(area, b"")
-        self.key, self._name = top_key(area.id, name), name
+        self.key, self.name = top_key(area.id, name), name
 
     def timeouts(self) -> ForgeCacheTimeouts:
         """Allows cached attributes only for a public repository with one recent user.
@@ -359,8 +371,8 @@ class GitDirectory(BareDirectory):
 
     def _check_name(self) -> None:
         settings = self.area.repository.settings
-        if settings.deleted or settings.name != self._name:
-            raise errors.Stale(f"{self._name} was renamed or deleted")
+        if settings.deleted or settings.name != self.name:
+            raise errors.Stale(f"{self.name} was renamed or deleted")
 
 
 def directory_key(repository: bytes, path: bytes, version: int = 0) -> Hashable:

@@ -52,6 +52,7 @@ VERDICT: Final = b"hooks/verdict"
 PACK_FILE: Final = re.compile(rb"objects/pack/pack-([0-9a-f]{40})\.(pack|idx)")
 LOOSE_FILE: Final = re.compile(rb"objects/([0-9a-f]{2})/([0-9a-f]{38})")
 FAN_OUT: Final = re.compile(rb"objects/[0-9a-f]{2}")
+QUARANTINE: Final = re.compile(rb"objects/(tmp_objdir-|incoming-)[^/]+(/.*)?")
 # Paths that git probes in every command and that never exist: `receive.py` refuses or discards them.
 NEVER: Final = re.compile(
     rb"\.git|commondir|config\.worktree|worktrees|shallow|logs|modules|info/.+|hooks/.+"

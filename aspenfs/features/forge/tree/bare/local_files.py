@@ -3,16 +3,24 @@
 Git creates such files next to the ones that they will replace. They are kept on this host's own disk, and
 other hosts never see them. A lock ends with the process that created it. A descriptor refers to the file that
 it opened, never to its name, because another process may have a new lock of that name by then.
+
+The daemon's successor inherits the names of locks and of what is in a quarantine, as files that give EIO and
+can only be removed. If the names were free, git would rename the lock of the next push and report success, or
+take an empty quarantine for a complete one. Only the closed lock of a ref keeps its content: git closes all
+locks of a transaction before it renames the first, and must be able to rename the rest.
 """
 
 import posixpath
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, Protocol
+from functools import partial
+from typing import Any, Final, Protocol
 
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitRunner
+from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.tree.bare.layout import QUARANTINE
 from aspenfs.vfs.tree import OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
@@ -74,11 +82,12 @@ class LocalFile:
         self.names = 0
         self.open = 0
         self.base: bytes | None = None
-        self.refs: dict[bytes, bytes] = {}  # of packed-refs.lock: all of them at that moment
-        self.packed = b""  # and the file that said so
+        self.packed: PackedRefs | None = None  # of packed-refs.lock: all refs at that moment
         self.wait_for_index: Callable[[], Awaitable[bytes]] | None = None  # of a pack: waits for its index
         self.is_sealed = False  # its bytes are being verified, or have been
         self.is_synced = False  # by fsync(2): what it becomes must be on disk, too
+        self.is_lost = False  # its content was in the previous daemon
+        self.record: Callable[[], None] | None = None  # of a ref lock: updates its record in the ledger
 
     @property
     def size(self) -> int:
@@ -89,7 +98,12 @@ class LocalFile:
             raise errors.InvalidArgument(f"a file of {self.size} bytes; {limit} are the most")
         return self.spool.read(0, self.size)
 
+    def check_kept(self) -> None:
+        if self.is_lost:
+            raise errors.Lost("the file was in the memory of the previous daemon: push again")
+
     def check_change(self, size: int) -> None:
+        self.check_kept()
         if self.is_sealed:
             raise errors.NotPermitted("an object cannot change once it has its name")
         if size > self._bytes_max:
@@ -98,6 +112,11 @@ class LocalFile:
     def truncate(self, size: int) -> None:
         self.check_change(size)
         self.spool.truncate(size)
+        self.changed()
+
+    def changed(self) -> None:
+        if self.record is not None:
+            self.record()
 
     def settle(self) -> None:
         """Frees the file's content if it has no name and no open descriptor left."""
@@ -130,6 +149,8 @@ class OpenLocalFile(OpenFile):
         self.is_local = not self.needs_flush
         self.keep_cache = False  # a writer has bypassed the pages
         file.open += 1
+        if not direct_io:  # else it is new
+            file.changed()
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.file.spool.read(offset, size)
@@ -150,13 +171,16 @@ class OpenLocalFile(OpenFile):
 
     async def release(self) -> None:
         self.file.open -= 1
+        self.file.changed()
         self.file.settle()
 
 
 class LocalFileTable:
     """The host-local files and directories of one repository, by their paths in it."""
 
-    def __init__(self) -> None:
+    def __init__(self, repository: bytes, records: dict[tuple[bytes, bytes], Any]) -> None:
+        """`records` is a table of the ledger, by repository and path."""
+        self._id, self._records = repository, records
         self._known: dict[bytes, LocalEntry] = {}
         self._below: dict[bytes, set[bytes]] = {}  # names by directory
         self.made: set[bytes] = set()  # directories for everybody: refs/heads/team, objects/ab
@@ -185,10 +209,12 @@ class LocalFileTable:
 
     def make(self, path: bytes) -> None:
         self.made.add(path)
+        self._records[self._id, path] = None
         self.changes += 1
 
     def unmake(self, path: bytes) -> None:
         self.made.discard(path)
+        self._records.pop((self._id, path), None)
         self.changes += 1
 
     def add(self, path: bytes, local: LocalEntry) -> None:
@@ -200,11 +226,42 @@ class LocalFileTable:
         self.changes += 1
         if isinstance(local, LocalFile):
             local.names += 1
+        if path.endswith(b".lock") or QUARANTINE.fullmatch(path):
+            self._record(path, local)
+
+    def _record(
+        self, path: bytes, local: LocalEntry, closed: tuple[bytes | None, bytes] | None = None
+    ) -> None:
+        mode = local.mode if isinstance(local, LocalFile) else None
+        self._records[self._id, path] = mode, local.uid, local.gid, local.pid, local.time_ns, closed
+        if isinstance(local, LocalFile) and path.startswith(b"refs/"):
+            local.record = partial(self._record_lock, path, local)
+
+    def _record_lock(self, path: bytes, lock: LocalFile) -> None:
+        if self._known.get(path) is lock:
+            self._record(path, lock, None if lock.open else (lock.base, lock.content(REF_FILE_BYTES_MAX)))
+
+    def adopt(self, path: bytes, record: Any, host: ForgeHost) -> None:
+        """Restores a name from the previous daemon's record."""
+        if record is None:
+            return self.make(path)
+        mode, uid, gid, pid, time_ns, closed = record
+        if mode is None:
+            return self.add(path, LocalDirectory(uid, gid, pid, time_ns))
+        file = LocalFile(host.spool(), mode, uid, gid, pid, time_ns, REF_FILE_BYTES_MAX)
+        self.add(path, file)
+        if closed is None:
+            file.is_lost = True
+        else:
+            file.base, file.is_synced = closed[0], True
+            file.spool.write(0, closed[1])
+            file.changed()
 
     def drop(self, path: bytes) -> None:
         local = self._known.pop(path, None)
         if local is None:
             return
+        self._records.pop((self._id, path), None)
         self.unfinished[local.uid] -= not path.startswith(b"refs/")
         above, name = posixpath.split(path)
         names = self._below[above]
@@ -214,6 +271,7 @@ class LocalFileTable:
         self.changes += 1
         if isinstance(local, LocalFile):
             local.names -= 1
+            local.record = None  # it refers to the file
             local.settle()
 
     def move(self, path: bytes, new_path: bytes) -> None:
@@ -232,6 +290,8 @@ class LocalFileTable:
     def drop_all(self) -> None:
         for path in list(self._known):
             self.drop(path)
+        for path in list(self.made):
+            self.unmake(path)
 
     def drop_abandoned(self, is_alive: Callable[[int], bool], now_ns: int) -> None:
         """Removes the locks and quarantine directories of processes that have exited, and other files after a

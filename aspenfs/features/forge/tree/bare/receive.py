@@ -28,6 +28,7 @@ from aspenfs.features.forge.tree.bare.layout import (
     LASTING_DIRECTORIES,
     LOOSE_FILE,
     PACK_FILE,
+    QUARANTINE,
 )
 from aspenfs.features.forge.tree.bare.local_files import (
     FILE_BYTES_MAX,
@@ -42,7 +43,6 @@ from aspenfs.vfs.tree import Caller
 log = logging.getLogger(__name__)
 
 PACKED_REFS_BYTES_MAX: Final = 256 << 20
-_QUARANTINE: Final = re.compile(rb"objects/(tmp_objdir-|incoming-)[^/]+(/.*)?")
 _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
 # Locks and temporary files, which stay on this host.
 _HOST_LOCAL: Final = re.compile(
@@ -85,7 +85,7 @@ class GitWriteHandler:
         creates.
         """
         area = self.area
-        if not _HOST_LOCAL.fullmatch(path) and not _QUARANTINE.fullmatch(path):
+        if not _HOST_LOCAL.fullmatch(path) and not QUARANTINE.fullmatch(path):
             raise errors.NotPermitted(
                 f"{path.decode(errors='replace')}: git makes no such file, and `aspen forge` does"
             )
@@ -94,6 +94,7 @@ class GitWriteHandler:
             if flags & os.O_EXCL or path.endswith(b".lock"):
                 raise errors.AlreadyExists(path)
             self._check_own(there)
+            there.check_kept()
             return there
         self.local.check_room(self._user.uid)
         bytes_max = REF_FILE_BYTES_MAX if path.startswith(b"refs/") else FILE_BYTES_MAX
@@ -117,8 +118,7 @@ class GitWriteHandler:
         """
         if path == b"packed-refs.lock":
             await self.area.fresh()
-            found = await packed_refs(self.area.repository)
-            lock.refs, lock.packed = dict(found.refs), found.content
+            lock.packed = await packed_refs(self.area.repository)
         elif path.startswith((b"refs/", b"HEAD")):
             await self.area.fresh()
             lock.base = self.area.repository.refs.get(path.removesuffix(b".lock"))
@@ -148,7 +148,7 @@ class GitWriteHandler:
         if path in LASTING_DIRECTORIES or path in self.local.made or self.local.get(path) is not None:
             raise errors.AlreadyExists(path)
         self.local.check_room(self._user.uid)
-        if _QUARANTINE.fullmatch(path):
+        if QUARANTINE.fullmatch(path):
             now_ns = area.forge.clock.time_ns()
             self.local.add(path, LocalDirectory(*self._user, self._pid, now_ns))
         elif path.startswith(b"refs/"):
@@ -173,6 +173,7 @@ class GitWriteHandler:
             self._check_own(local)
             self.local.drop(path)
         elif path in area.repository.refs.symbolic and (lock := self.local.file(path + b".lock")) is not None:
+            lock.check_kept()
             await self._change([RefChange(path, lock.base, None)])  # these are in no packed-refs
 
     def remove_directory(self, path: bytes) -> None:
@@ -231,6 +232,7 @@ class GitWriteHandler:
     async def _store(self, file: LocalFile, new_path: bytes) -> bool:
         area = self.area
         self._check_own(file)
+        file.check_kept()
         if new_path.endswith(b".lock"):
             raise errors.NotPermitted("a lock is made by open(2)")
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
@@ -247,7 +249,7 @@ class GitWriteHandler:
             return True
         if _DERIVED.fullmatch(new_path):
             return True
-        if _QUARANTINE.fullmatch(new_path) or _HOST_LOCAL.fullmatch(new_path):
+        if QUARANTINE.fullmatch(new_path) or _HOST_LOCAL.fullmatch(new_path):
             pack = _PACK.fullmatch(new_path)
             if pack is not None and pack[3] == b"pack" and file.wait_for_index is None:
                 file.is_sealed = True
@@ -297,14 +299,19 @@ class GitWriteHandler:
         lock = self.local.file(b"packed-refs.lock")
         if lock is None or lock.pid != file.pid:
             raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
-        wanted = parse(file.content(PACKED_REFS_BYTES_MAX))
+        lock.check_kept()
+        locked, wanted = (
+            dict(lock.packed.refs if lock.packed else ()),
+            parse(file.content(PACKED_REFS_BYTES_MAX)),
+        )
         changes = []
-        for name in sorted(lock.refs.keys() | wanted.keys()):
-            old, new = lock.refs.get(name), wanted.get(name)
+        for name in sorted(locked.keys() | wanted.keys()):
+            old, new = locked.get(name), wanted.get(name)
             if old == new or name == b"HEAD" or (old is not None and old.startswith(SYMBOLIC)):
                 continue
             own = self.local.file(name + b".lock")
             if own is not None and own.pid == file.pid:
+                own.check_kept()
                 old = own.base  # what git has compared
             changes.append(RefChange(name, old, new))
         return changes

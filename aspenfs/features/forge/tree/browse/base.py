@@ -19,8 +19,8 @@ from aspenfs.features.forge.core.tracker.tracker import Tracker
 from aspenfs.features.forge.core.validation import CONTROLS
 from aspenfs.features.forge.tree.browse.workspace import EditWorkspace, workspace_of
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
-from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
-from aspenfs.vfs.bytes_file import BytesFile, FrozenFile
+from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode, OpenFixedFile, describe_reader
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
 
 FOR_EVER_S: Final = 365 * 86400.0
@@ -166,7 +166,7 @@ class StaticTextFile(BrowseNode):
         return len(self.content)
 
     async def reader(self, caller: Caller) -> OpenFile:
-        return BytesFile(self.content)
+        return OpenFixedFile(self.content)
 
 
 class BrowseSymlink(StaticTextFile):
@@ -191,10 +191,14 @@ class BrowseSymlink(StaticTextFile):
 class _OpenComputedFile(FrozenFile):
     """An open computed file whose content counts against its user's memory limit."""
 
-    def __init__(self, content: bytes, workspace: EditWorkspace, uid: int) -> None:
+    def __init__(self, content: bytes, workspace: EditWorkspace, caller: Caller) -> None:
         super().__init__(content)
-        self._workspace, self._uid = workspace, uid
-        workspace.hold(uid, len(content))
+        self._workspace, self._uid = workspace, caller.uid
+        self._description = describe_reader(caller, content)
+        workspace.hold(caller.uid, len(content))
+
+    def describe(self) -> tuple[int, int, bytes]:
+        return self._description
 
     async def release(self) -> None:
         self._workspace.hold(self._uid, -len(self.content))
@@ -221,7 +225,7 @@ class ComputedFile(BrowseNode):
     async def reader(self, caller: Caller) -> OpenFile:
         content = await self._make()
         self.view.workspace.shared(self)._size = len(content)  # noqa: SLF001 – of this class
-        return _OpenComputedFile(content, self.view.workspace, caller.uid)
+        return _OpenComputedFile(content, self.view.workspace, caller)
 
 
 class LastErrorFile(BrowseNode):

@@ -106,7 +106,7 @@ class CommitTreeDirectory(ImmutableDirectory):
     """The directory at `path` in a commit's tree; `path` is empty or ends with a slash."""
 
     def __init__(self, view: BrowseContext, commit: bytes, path: bytes, tree: bytes, time_ns: int) -> None:
-        super().__init__(view, (type(self), commit, path), time_ns)
+        super().__init__(view, (type(self).__name__, commit, path), time_ns)
         self.commit, self.path, self._tree = commit, path, tree
         self._names: list[bytes] | None = None
 

@@ -111,6 +111,7 @@ class EditableDirectory(BrowseNode):
         """Commits a draft as the file `name`."""
         self.view.admit(caller)
         with self.view.changing(caller.uid):
+            draft.check_kept()
             try:
                 file = await self.find(name, caller)
             except errors.NotFound:
@@ -137,12 +138,13 @@ class EditorDraftFile(BrowseNode):
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & os.O_TRUNC:
-            self.draft.buffer.resize(0)
+            self.draft.truncate(0)
+        self.draft.check_kept()
         return OpenEditorDraft(self.view, self.draft)
 
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
         if wanted.size is not None:
-            self.draft.buffer.resize(wanted.size)
+            self.draft.truncate(wanted.size)
 
 
 class OpenEditorDraft(LimitedBufferedFile):

@@ -14,6 +14,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.fields import EditableField
+from aspenfs.features.forge.tree.nodes import describe_reader
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
 from aspenfs.vfs.processes import same_process
@@ -85,16 +86,20 @@ class FieldFile(BrowseNode):
         with self.view.recording_errors(caller.uid):
             if flags & os.O_ACCMODE != os.O_RDONLY:
                 self.field.check(self.view.who(caller))
-            return OpenFieldFile(self, flags, caller, self._bases(caller))
+            return OpenFieldFile(self, flags, caller, self._bases(caller, flags))
 
-    def _bases(self, caller: Caller) -> dict[Hashable, str]:
+    def _bases(self, caller: Caller, flags: int) -> dict[Hashable, str]:
         """Returns the dict in which a newly opened file keeps its base.
 
         For a new issue or comment it belongs to vim's swap file, so each `:w` of one session saves the same
-        one.
+        one. Raises Lost for a save if a takeover has lost that file, since it could make a second one.
         """
         swap = self.view.workspace.draft(caller.uid, self._swap) if self.field.is_new else None
-        return swap.bases if swap is not None and swap.pid == caller.pid else {}
+        if swap is None or swap.pid != caller.pid:
+            return {}
+        if flags & os.O_ACCMODE:
+            swap.check_kept()
+        return swap.bases
 
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
         """Truncates the text. Changes of owner, mode and times are ignored, because editors and `cp -p` make
@@ -130,6 +135,11 @@ class OpenFieldFile(LimitedBufferedFile):
         self._stored_bytes = len(content)
         super().__init__(file.view, caller.uid, Buffer(content, field.bytes_max), is_changed=truncates)
         file.edits.append(self)
+        self._description = (caller.uid,) if self.writes else describe_reader(caller, content)
+
+    def describe(self) -> tuple[int] | tuple[int, int, bytes]:
+        """Returns only the uid of a writer, whose text is lost in a takeover."""
+        return self._description
 
     @property
     def base(self) -> str:

@@ -91,7 +91,7 @@ class ItemNode(BrowseNode):
     is_live = True
 
     def __init__(self, view: BrowseContext, number: int, which: str = "") -> None:
-        super().__init__(view, (type(self), number, which), 0)
+        super().__init__(view, (type(self).__name__, number, which), 0)
         self.number, self.which = number, which
 
     @property

@@ -43,7 +43,7 @@ class SectionDirectory(BrowseNode):
     is_live = True
 
     def __init__(self, view: BrowseContext, below: bytes = b"") -> None:
-        super().__init__(view, (type(self), below), view.area.time_ns)
+        super().__init__(view, (type(self).__name__, below), view.area.time_ns)
         self.below = below
         self.top = b"../" * (1 + below.count(b"/"))
         self._listed: tuple[int, Sequence[bytes]] = -1, ()

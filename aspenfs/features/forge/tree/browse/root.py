@@ -76,6 +76,7 @@ SECTIONS: Final[Mapping[bytes, Callable[[BrowseContext], ForgeNode]]] = {
 
 class BrowseRoot(EditableDirectory):
     kept = UNCACHED  # each path through it checks the reader
+    route = b""
 
     def __init__(self, area: MountedRepository) -> None:
         super().__init__(BrowseContext(area), "top", area.time_ns)

@@ -5,7 +5,7 @@ limits.
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from aspenfs import errors
@@ -35,6 +35,16 @@ class EditorDraft:
     bases: dict[Hashable, str]
     buffer: Buffer = field(default_factory=lambda: Buffer(b"", DRAFT_BYTES_MAX))
     is_saved: bool = False  # it was renamed onto a field
+    is_lost: bool = False  # its content was in the previous daemon
+
+    def check_kept(self) -> None:
+        if self.is_lost:
+            raise errors.Lost("a temporary file was in the memory of the previous daemon: write it again")
+
+    def truncate(self, size: int) -> None:
+        self.is_lost &= size > 0
+        self.check_kept()
+        self.buffer.resize(size)
 
 
 class EditWorkspace:
@@ -44,6 +54,16 @@ class EditWorkspace:
         self._nodes = WeakValueDictionary[Hashable, ForgeNode]()
         self._open = Counter[int]()
         self._held_bytes = Counter[int]()
+        self._records: dict[tuple[int, Hashable], Any] = {}
+
+    def record_drafts(self, records: dict[tuple[int, Hashable], Any]) -> None:
+        """Keeps the names of drafts in a table of the ledger, and takes over those that are in it as lost.
+
+        If such a name were free, `>>` would begin a new draft, and the end of a text would pass for the text.
+        """
+        self._records = records
+        for (uid, place), (gid, pid, time_ns) in records.items():
+            self._drafts.setdefault(uid, {})[place] = EditorDraft(uid, gid, pid, time_ns, {}, is_lost=True)
 
     def shared(self, node: SomeNode) -> SomeNode:
         """Returns the existing node with the same key, or else `node`. Each lookup creates a new node without
@@ -73,10 +93,12 @@ class EditWorkspace:
     def keep_draft(self, place: Hashable, draft: EditorDraft) -> None:
         drafts = self._drafts.setdefault(draft.uid, {})
         drafts[place] = draft
+        self._records[draft.uid, place] = draft.gid, draft.pid, draft.time_ns
         if len(drafts) > DRAFTS_MAX:
-            del drafts[next(iter(drafts))]
+            self.drop_draft(draft.uid, next(iter(drafts)))
 
     def drop_draft(self, uid: int, place: Hashable) -> EditorDraft | None:
+        self._records.pop((uid, place), None)
         return self._drafts.get(uid, {}).pop(place, None)
 
     def refusal(self, repository: bytes, uid: int) -> str:

@@ -1,0 +1,178 @@
+"""Describes the nodes of forge/ for the daemon's successor, and makes them again from those descriptions.
+
+A description is a node's key, its repository's id, its kind, and what that kind needs. The successor numbers
+an `InheritedNode` with that key, so a lookup gives the old number at once. The real node is made only when it
+is used: below forge/NAME/ that may read git objects. It is never made from a repository's name, which may
+belong to another repository by then.
+"""
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.tree.bare.files import (
+    BareDirectory,
+    BareNode,
+    FixedContentFile,
+    GitDirectory,
+    QuarantineDirectory,
+    StoredObjectFile,
+    UpdateHookFile,
+)
+from aspenfs.features.forge.tree.browse.base import BrowseNode, BrowseSymlink
+from aspenfs.features.forge.tree.browse.editable_directory import EditorDraftFile
+from aspenfs.features.forge.tree.browse.issues import ItemListDirectory
+from aspenfs.features.forge.tree.browse.root import BrowseRoot
+from aspenfs.features.forge.tree.folders import RepositoryFolder
+from aspenfs.features.forge.tree.mounted_repository import MountedRepository
+from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
+from aspenfs.limits import KIB
+from aspenfs.vfs.tree import Attr, Caller, OpenFile
+
+CONTENT_BYTES_MAX: Final = 8 * KIB  # in a description; a larger packed-refs lasts while the refs are the same
+
+
+def describe(node: ForgeNode) -> tuple[Any, ...]:
+    """Returns the description of a node, for `InheritedNode`."""
+    match node:
+        case BrowseNode():
+            if node.route is None or isinstance(node, EditorDraftFile):
+                return None, node.view.area.id, "lost"
+            return node.key, node.view.area.id, "route", node.route
+        case BareNode():
+            details = _describe_bare(node)
+            return (node.key, node.area.id, *details) if details else (None, node.area.id, "lost")
+        case InheritedNode():
+            return node.description
+    assert isinstance(node, RepositoryFolder)
+    return node.key, b"", "folder", node.path
+
+
+def _describe_bare(node: BareNode) -> tuple[Any, ...]:
+    match node:
+        case StoredObjectFile():
+            return "stored", node.path, node.name, node.checksum, node.kept
+        case FixedContentFile() if len(node.content) <= CONTENT_BYTES_MAX:
+            return "fixed", node.content, node.kept
+        case FixedContentFile():
+            return "name", b"packed-refs"
+        case GitDirectory():
+            return "git", node.name
+        case QuarantineDirectory():
+            return "name", node.path
+        case BareDirectory():
+            return "directory", node.path
+        case UpdateHookFile():
+            return ("hook",)
+    return ()
+
+
+class InheritedNode(ForgeNode):
+    """Stands for a node of the previous daemon until its first use."""
+
+    def __init__(self, description: tuple[Any, ...]) -> None:
+        self.description = description
+        self.key, self.repository = description[0] or object(), description[1]
+
+    def attr(self, ino: int) -> Attr:
+        raise errors.Stale(f"inode {ino} is not restored")
+
+    async def restore(
+        self,
+        area_of: Callable[[bytes], MountedRepository],
+        folder: Callable[[str], ForgeNode],
+        caller: Caller | None,
+    ) -> ForgeNode:
+        """Returns the real node. Raises Stale if it exists no more, and Lost if it was only in memory."""
+        kind, *details = self.description[2:]
+        if kind == "lost":
+            raise errors.Lost("this file was in the memory of the previous daemon")
+        if kind == "folder":
+            return folder(*details)
+        with suppress(errors.NotFound):
+            area = area_of(self.repository)
+            if node := _from_description(area, kind, details):
+                node.key = self.key  # which may have a former version or time
+                return node
+            if kind == "route":
+                node = await _follow(area, details[0], caller)
+            elif kind == "name":
+                node = await BareDirectory(area, b"").find(details[0], None)
+            if node and node.key == self.key:
+                return node
+        raise errors.Stale("the file has changed or is gone since the previous daemon showed it")
+
+
+def _from_description(area: MountedRepository, kind: str, details: list[Any]) -> ForgeNode | None:
+    """Makes a node of a bare repository without a lookup. Returns None if it needs one, or is gone."""
+    match kind:
+        case "git":
+            return GitDirectory(area, *details)
+        case "directory":
+            return BareDirectory(area, *details)
+        case "fixed":
+            return FixedContentFile(area, None, details[0], ForgeCacheTimeouts(*details[1]))
+        case "hook":
+            return UpdateHookFile(area)
+        case "stored":
+            path, name, checksum, kept = details
+            for row in (rows.PACK, rows.LOOSE):  # a retired loose object has the row of a pack
+                with suppress(errors.NotFound):
+                    content = area.repository.content(row, name)
+                    file = StoredObjectFile(area, path, name, content, ForgeCacheTimeouts(*kept))
+                    if file.checksum == checksum:
+                        return file
+    return None
+
+
+async def _follow(area: MountedRepository, route: bytes, caller: Caller | None) -> ForgeNode:
+    """Looks up a `ForgeNode.route`. It checks no access: each call on the node does."""
+    node: ForgeNode = BrowseRoot(area)
+    for name in route.split(b"/")[1:]:
+        above, node = node, await node.find(name, caller)
+        if isinstance(above, ItemListDirectory) and isinstance(node, BrowseSymlink):  # it has another title
+            node = await above.find(node.content, caller)
+    node.route = route
+    return node
+
+
+class _Reader(NamedTuple):
+    uid: int = 0
+    gid: int = 0
+    pid: int = 0
+    umask: int = 0
+
+
+class ReopenedFile(OpenFile):
+    """A file that was open for reading under the previous daemon. Its first read opens the node again, and
+    gives EIO unless the content is the same.
+    """
+
+    def __init__(self, node: Callable[[], Awaitable[ForgeNode]], description: tuple[Any, ...]) -> None:
+        self._node, self._description = node, description
+        self._file: OpenFile | None = None
+
+    def describe(self) -> tuple[Any, ...]:
+        return self._description
+
+    async def _open(self) -> None:
+        with suppress(errors.Stale, errors.NotFound):
+            file = await (await self._node()).open(os.O_RDONLY, _Reader(*self._description[:2]))
+            if self._file is None and file.describe() == self._description:  # another read may be faster
+                self._file = file
+            else:
+                await file.release()
+
+    async def read(self, offset: int, size: int) -> bytes:
+        if self._file is None:
+            await self._open()
+        if self._file is None:
+            raise errors.Lost("the content that was opened is gone with the previous daemon: open it again")
+        return await self._file.read(offset, size)
+
+    async def release(self) -> None:
+        if self._file is not None:
+            await self._file.release()

@@ -1,0 +1,145 @@
+"""forge/ under a daemon's successor, without a kernel."""
+
+import os
+import stat
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.features.forge.tree.tree import ForgeTree
+from tests.features.forge.forges import Bytes
+from tests.features.forge.teams import ADMIN, ANN, BOB, MAIN, Team, in_team
+from tests.vfs.successors import CALLER, Successors
+
+LOCK, ISSUE = f"r.git/{MAIN}.lock", "r/issues/1-title"
+
+
+async def mounted(team: Team, directory: Path) -> Successors:
+    await team.tracker.open_issue(ANN, "title", "text")
+    await team.forge.change("r", ADMIN, writers=["*"])
+    host, people = GitHost(directory / "host"), PrincipalResolver(lambda: 0, lambda: "n1")
+    return Successors(lambda mount: ForgeTree(team.forge, host, people, Mock(), mount))
+
+
+async def walk(at: Successors, path: str = "") -> dict[str, int]:
+    found = {path: (inode := await at.inode(path))}
+    if stat.S_ISDIR((await at.fs.getattr(inode))[1].mode):
+        for name, _ in await at.fs.directories.names(inode, 0, 1000):
+            found |= await walk(at, f"{path}/{name.decode()}")
+    return found
+
+
+@in_team
+async def test_every_listed_inode_keeps_its_number_and_meaning(team: Team, tmp_path: Path) -> None:
+    await team.push(MAIN, await team.commit(team.first, files={b"f": b"content"}))
+    await team.propose()
+    await team.forge.create("folder/s", ADMIN)
+    at = await mounted(team, tmp_path)
+    await team.tracker.add_comment(2, BOB, "a comment")
+
+    async def shown() -> list[object]:
+        found = [await at.fs.getattr(inode, CALLER) for inode in inodes.values()]
+        return [(timeouts, attr.mode, attr.size) for timeouts, attr in found]
+
+    inodes = await walk(at)
+    before = await shown()
+    assert len(inodes) > 100
+    at.crash()
+    assert await shown() == before
+    at.crash()
+    assert await walk(at) == inodes
+
+
+@in_team
+async def test_readers_go_on_only_with_the_content_that_they_opened(team: Team, tmp_path: Path) -> None:
+    at = await mounted(team, tmp_path)
+    blob = await team.store_object(b"blob", b"content")
+    loose = [f"r.git/objects/{name[:2]}/{name[2:]}" for name in (team.first, blob)]
+    paths = ["r.git/packed-refs", f"r.git/{MAIN}", loose[0], f"{ISSUE}/body.md"]
+    same = {fh: await at.read(fh) for fh in [await at.open(path) for path in paths]}
+    same[await at.open(f"r/commits/{team.first}/message")] = b"Work"
+    changed = [await at.open(path) for path in (f"{ISSUE}/title", "r/reflog", loose[1])]
+    await team.push("refs/heads/other", team.first)
+    with patch("aspenfs.features.forge.tree.takeover.CONTENT_BYTES_MAX", 0):
+        changed.append(await at.open("r.git/packed-refs"))
+    await team.push(MAIN, await team.commit(team.first))
+    await team.tracker.edit(1, ANN, title="another")
+    await team.repository.git_objects.remove(rows.LOOSE, bytes.fromhex(blob))
+    await team.repository.add_loose(bytes.fromhex(blob), Bytes(b"in another compression"), 1)
+    at.crash()
+    assert {fh: await at.read(fh) for fh in same} == same
+    for fh in changed:
+        with pytest.raises(errors.Lost):
+            await at.read(fh)
+
+
+@in_team
+async def test_no_number_leads_into_a_new_repository_of_the_same_name(team: Team, tmp_path: Path) -> None:
+    at = await mounted(team, tmp_path)
+    top, issues = await at.inode("r.git"), await at.inode("r/issues")
+    await team.forge.rename("r", "s", ADMIN)
+    await team.forge.create("r", ADMIN)
+    at.crash()
+    assert await at.inode("r.git") != top
+    assert await at.inode("r/issues") != issues == await at.inode("s/issues")
+    with pytest.raises(errors.Stale):
+        await at.fs.lookup(top, b"HEAD", CALLER)
+
+
+@in_team
+async def test_a_lost_lock_stays_taken_and_a_closed_one_can_be_committed(team: Team, tmp_path: Path) -> None:
+    at, new = await mounted(team, tmp_path), await team.commit(team.first)
+    await at.fs.mkdir(*await at.entry("r.git/refs/heads/a"), 0o755, CALLER)
+    await at.fs.release(await at.create("r.git/refs/heads/a/b.lock", new.encode() + b"\n"))
+    lock = await at.create(LOCK, new.encode() + b"\n")
+    for path in ("r.git/packed-refs.lock", "r.git/refs/heads/empty.lock"):
+        await at.fs.release(await at.create(path, b""))
+    await at.fs.mkdir(*await at.entry("r.git/objects/incoming-a"), 0o755, CALLER)
+    await at.fs.release(await at.create("r.git/objects/incoming-a/tmp_obj_a", b"object"))
+    at.restart()
+    at.crash()
+    await at.create("r.git/packed-refs.new", b"")
+    for call in (
+        at.write(lock, b"x"),
+        at.fs.getattr(at.fs.handles[lock].inode),
+        at.rename(LOCK, f"r.git/{MAIN}"),
+        at.rename("r.git/packed-refs.new", "r.git/packed-refs"),
+        at.rename("r.git/objects/incoming-a/tmp_obj_a", "r.git/objects/tmp_obj_a"),
+    ):
+        with pytest.raises(errors.Lost):
+            await call
+    with pytest.raises(errors.AlreadyExists):
+        await at.create(LOCK, b"")
+    assert MAIN.encode() in await at.read(await at.open("r.git/packed-refs"))
+    await at.rename("r.git/refs/heads/a/b.lock", "r.git/refs/heads/a/b")
+    assert (team.ref(MAIN), team.ref("refs/heads/a/b")) == (team.first, new)
+    await at.fs.unlink(*await at.entry(LOCK), CALLER)
+    at.crash()
+    await at.create(LOCK, b"")
+
+
+@in_team
+async def test_the_rest_of_an_edit_is_not_stored(team: Team, tmp_path: Path) -> None:
+    at, draft, body = await mounted(team, tmp_path), f"{ISSUE}/.draft", f"{ISSUE}/body.md"
+    for path in (draft, "r/issues/.NEW.swp"):
+        await at.create(path, b"first half")
+    edit = await at.open(body, os.O_WRONLY | os.O_TRUNC)
+    at.restart()
+    for call in (
+        at.fs.file(edit).flush(),
+        at.open(draft, os.O_WRONLY | os.O_APPEND),
+        at.rename(draft, body),
+        at.open("r/issues/NEW", os.O_WRONLY),
+    ):
+        with pytest.raises(errors.Lost):
+            await call
+    assert b"write it again" in await at.read(await at.open("r/error"))
+    assert team.tracker.body(1) == "text"
+    await at.write(await at.open(draft, os.O_WRONLY | os.O_TRUNC), b"whole")
+    await at.rename(draft, body)
+    assert team.tracker.body(1) == "whole"
