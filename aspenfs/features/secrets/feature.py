@@ -65,7 +65,10 @@ def _make(resources: Resources) -> SecretsTree:
         resources.uid,
         trail,
         node,
+        resources.mount.table("secrets"),
     )
+    if core.seal.was_open:
+        core.seal.begin_takeover(trio.Event())
     areas = {
         ("", "kv"): KvSecretsView,
         ("", "kv-v1"): KvSecretsView,
@@ -75,7 +78,7 @@ def _make(resources: Resources) -> SecretsTree:
         (".versions", "kv"): VersionsView,
         (".metadata", "kv"): MetadataView,
     }
-    return SecretsTree(core, areas, resources.usage)
+    return SecretsTree(core, areas, resources.usage, resources.mount.table)
 
 
 def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:
@@ -130,12 +133,32 @@ def _problems(tree: SecretsTree) -> Sequence[ClusterProblem]:
 
 def _startup(resources: Resources, tree: SecretsTree) -> Startup | None:
     from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
+    from aspenfs.features.secrets.service.keyholder.handover import SecretsStartup
 
-    return None if resources.unseal is None else AutoUnseal(tree.core, resources.store, resources.unseal)
+    unseal = None if resources.unseal is None else AutoUnseal(tree.core, resources.store, resources.unseal)
+    return SecretsStartup(tree.core.seal, unseal)
+
+
+async def _begin(resources: Resources, tree: SecretsTree) -> None:
+    from aspenfs.features.secrets.service.keyholder.handover import take_over
+
+    if resources.succession is not None:
+        await take_over(tree.core, resources.succession, resources.unseal)
+
+
+async def _hand_over(resources: Resources, tree: SecretsTree) -> None:
+    from aspenfs.features.secrets.service.keyholder.handover import hand_over
+
+    assert resources.succession is not None
+    await hand_over(tree.core, resources.succession)
+
+
+async def _end(resources: Resources, tree: SecretsTree) -> None:
+    await tree.core.seal.seal()
 
 
 async def _run(resources: Resources, tree: SecretsTree) -> None:
-    """Runs the audit trail's tasks and the periodic maintenance. Seals the node when it is cancelled."""
+    """Runs the audit trail's tasks and the periodic maintenance."""
     import logging
 
     import trio
@@ -144,18 +167,14 @@ async def _run(resources: Resources, tree: SecretsTree) -> None:
 
     log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(tree.core)
-    try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_trail(tree).run)
-            while True:
-                await trio.sleep(LOOK_S)
-                try:
-                    await maintenance.take_turn()
-                except errors.AspenError as error:
-                    log.warning("secrets: left to the next turn: %s", error)
-    finally:
-        with trio.CancelScope(shield=True):
-            await tree.core.seal.seal()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_trail(tree).run)
+        while True:
+            await trio.sleep(LOOK_S)
+            try:
+                await maintenance.take_turn()
+            except errors.AspenError as error:
+                log.warning("secrets: left to the next turn: %s", error)
 
 
 def _routes(resources: Resources, tree: SecretsTree) -> Sequence[BaseRoute]:
@@ -184,7 +203,10 @@ FEATURE: Final = Feature(
     },
     control=_control,
     startup=_startup,
+    begin=_begin,
     run=_run,
+    end=_end,
+    hand_over=_hand_over,
     problems=_problems,
     figures=_figures,
     monitor=_monitor,

@@ -9,7 +9,7 @@ in `system/` and `auth/`. The keys are managed in `seal/`.
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import routes
@@ -51,7 +51,7 @@ class SecretsCore:
     """The entry point of the secrets engine on one node.
 
     `host` returns the node's name, for user rules that apply to some hosts only. `owner` is the uid that runs
-    the daemon; it is treated as root.
+    the daemon; it is treated as root. `inherited` is a table that the daemon's successor gets.
     """
 
     def __init__(
@@ -66,10 +66,11 @@ class SecretsCore:
         owner: int = 0,
         audit: Audit | None = None,
         node: NodeDescription = ALONE,
+        inherited: dict[str, Any] | None = None,
     ) -> None:
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
         self.owner, self.audit = owner, audit or NoAudit()
-        self.seal = Seal(store, keys, clock, entropy)
+        self.seal = Seal(store, keys, clock, entropy, inherited)
         self.members = members(self.seal)
         self.status = SystemStatus(self.seal, clock, node)
         self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
@@ -102,7 +103,7 @@ class SecretsCore:
     async def close(self) -> None:
         """Seals this node and drops everything that the engines have cached, including private keys."""
         self._opened = None
-        await self.seal.seal()
+        await self.seal.seal(by_request=True)
 
     async def request(
         self,
@@ -120,6 +121,8 @@ class SecretsCore:
         `path` includes the mount: "secret/data/app". Pass `barrier=False` if the store is known to be up to
         date.
         """
+        if self.seal.takeover is not None:
+            await self.seal.takeover.wait()
         path = clean(path)
         if path not in _SEALED:
             if barrier:

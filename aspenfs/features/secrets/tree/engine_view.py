@@ -15,16 +15,21 @@ from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperatio
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.seams import Clock
+from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import OpenFile
 
 
 class ViewContext(NamedTuple):
-    """The inputs of an `EngineView`: the path of its mount, the engine, the engine's storage and a clock."""
+    """The inputs of an `EngineView`: the path of its mount, the engine, the engine's storage and a clock.
+
+    `empty_directories` exist only on this node. The daemon's successor inherits them.
+    """
 
     mount: str
     engine: SecretsEngine
     storage: EngineStorage
     clock: Clock
+    empty_directories: dict[str, None]
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to
@@ -86,6 +91,15 @@ class EngineView(ABC):
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         """Opens an existing file with the `flags` of open(2)."""
 
+    async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
+        """Returns the content for a file that an earlier daemon has opened for reading, as a new access.
+        `version` is that of its `VersionFile`, or 0.
+        """
+        file = await self.open(who, path, os.O_RDONLY)
+        if not isinstance(file, BytesFile):  # another engine is mounted there now
+            raise errors.NotFound(path)
+        return file.content
+
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         raise errors.AccessDenied(path)
 
@@ -105,4 +119,5 @@ class EngineView(ABC):
         raise errors.AccessDenied(path)
 
 
+DRAFT: Final = "draft"  # describes a file that is open for writing, whose loss a successor logs
 VALUE_NAME: Final = "%value"  # the secret `a` where `a` is also a directory, as in kv/

@@ -18,10 +18,11 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
-from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.request import NO_DATA, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.tree.engine_view import (
+    DRAFT,
     VALUE_NAME,
     EngineView,
     NamePager,
@@ -32,6 +33,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     truncate_flags,
     value_file,
 )
+from aspenfs.features.secrets.tree.readers import VersionFile
 from aspenfs.vfs.buffer import Buffer, BufferedFile
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.processes import same_process
@@ -49,7 +51,7 @@ class KvSecretsView(EngineView):
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
         self._mount, self._versions = place.mount, place.engine.versions
         self._is_versioned = isinstance(place.engine, KvEngine)
-        self._empty: set[str] = set()  # directories that were made here and have nothing in them yet
+        self._empty = place.empty_directories  # that were made here and have nothing in them yet
         self._writers: dict[str, list[SecretWriter]] = {}  # open files, by secret
         self._new: dict[str, SecretWriter] = {}  # secrets that were made here and have no version yet
 
@@ -64,11 +66,12 @@ class KvSecretsView(EngineView):
 
     # --- requests ---
 
-    async def _read(self, who: Authorizer, secret: str) -> tuple[SecretValue, int]:
-        """Returns the newest value of a secret and its version number. Raises NotFound if it is missing or
-        deleted.
+    async def _read(self, who: Authorizer, secret: str, version: int = 0) -> tuple[SecretValue, int]:
+        """Returns the value and the number of a version, by default the newest. Raises NotFound if it is
+        missing or deleted.
         """
-        response = await who.request(SecretsOperation.READ, self._data(secret))
+        data = {"version": version} if version else NO_DATA
+        response = await who.request(SecretsOperation.READ, self._data(secret), data)
         assert response.data is not None
         found = response.data["data"] if self._is_versioned else response.data
         if found is None:
@@ -182,10 +185,7 @@ class KvSecretsView(EngineView):
         if field is not None:
             if access != os.O_RDONLY:
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
-            files = _files_of((await self._read(who, field[0]))[0])
-            if field[1] not in files:
-                raise errors.NotFound(path)
-            return FrozenFile(files[field[1]])
+            return await self._open_field(who, *field[:2])
         path, writes = self._data(secret), access != os.O_RDONLY
         # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
         reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or secret in self._new)
@@ -203,10 +203,26 @@ class KvSecretsView(EngineView):
             return SecretWriter(self, secret, who, b"", None) if writes else FrozenFile(b"")
         value, number = await self._read(who, secret)
         if not writes:
-            return FrozenFile(value.content)
+            return VersionFile(value.content, number)
         if flags & os.O_TRUNC:
             return SecretWriter(self, secret, who, b"", None)
         return SecretWriter(self, secret, who, value.content, number)
+
+    async def _open_field(self, who: Authorizer, secret: str, name: str, version: int = 0) -> VersionFile:
+        value, number = await self._read(who, secret, version)
+        files = _files_of(value)
+        if name not in files:
+            raise errors.NotFound(name)
+        return VersionFile(files[name], number)
+
+    async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
+        field = await self._field(path)
+        secret = secret_of(path) if field is None else field[0]
+        if not self._is_versioned or version == await self._newest(secret):
+            version = 0  # a policy may forbid the parameter
+        if field is not None:
+            return (await self._open_field(who, secret, field[1], version)).content
+        return (await self._read(who, secret, version))[0].content
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         """Opens a new secret for writing. It is stored when the file is closed; until then only this node
@@ -220,23 +236,30 @@ class KvSecretsView(EngineView):
         overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
         writer = SecretWriter(self, secret, who, b"", None if overwrites else newest)
         self._new[secret] = writer
-        self._empty.discard(_parent(secret).rstrip("/"))
+        self._empty.pop(_parent(secret).rstrip("/"), None)
         return writer
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         """Resizes the user's newest open file of this secret, since ftruncate(2) arrives without a file
         handle.
 
-        Without an open file, it writes a resized version at once.
+        Without an open file, it writes a resized version at once, unless the size is right: the daemon's
+        successor repeats the request after a crash.
         """
-        for open_writer in reversed(self._writers.get(secret_of(path), ())):
+        secret = secret_of(path)
+        for open_writer in reversed(self._writers.get(secret, ())):
             if open_writer.uid == who.identity.uid:
                 open_writer.resize(size)
                 return
-        writer = await self.open(who, path, truncate_flags(who, self._data(secret_of(path)), size))
+        newest = await self._newest(secret)
+        has_size = newest and self._versions.size(secret, newest) == size
+        writer = await self.open(who, path, truncate_flags(who, self._data(secret), size))
         assert isinstance(writer, SecretWriter)
         try:
-            writer.resize(size)
+            if has_size:
+                writer.discard()
+            else:
+                writer.resize(size)
         finally:
             await writer.release()
 
@@ -260,7 +283,7 @@ class KvSecretsView(EngineView):
             await who.check(SecretsOperation.CREATE, self._data(path))
         if len(self._empty) >= EMPTY_MAX:
             raise errors.NoSpace(f"{EMPTY_MAX} directories of secrets are empty: write something into them")
-        self._empty.add(path)
+        self._empty[path] = None
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         if self._has_below(path):
@@ -271,7 +294,7 @@ class KvSecretsView(EngineView):
             self._data(path)
         ):
             who.require(SecretsOperation.DELETE, self._data(path))
-        self._empty.discard(path)
+        del self._empty[path]
 
     async def remove(self, who: Authorizer, path: str) -> None:
         if await self._field(path) is not None:
@@ -322,6 +345,13 @@ class SecretWriter(BufferedFile):
         if self._seen is not None:
             self._seen = number
         self._area.forget_new(self._secret)
+
+    def describe(self) -> str:
+        return DRAFT
+
+    def discard(self) -> None:
+        """Makes `release` store nothing."""
+        self._is_changed = self._emptied = False
 
     async def flush(self, thread: int = 0) -> None:
         if same_process(thread, self._who.identity.pid or 0):

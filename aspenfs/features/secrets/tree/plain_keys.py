@@ -8,6 +8,7 @@ from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
+    DRAFT,
     VALUE_NAME,
     EngineView,
     NamePager,
@@ -104,7 +105,8 @@ class PlainKeysView(EngineView):
         """Resizes the calling process's open file of this key, since ftruncate(2) arrives without a file
         handle.
 
-        Without an open file, it writes the resized value at once.
+        Without an open file, it writes the resized value at once, unless the size is right: the daemon's
+        successor repeats the request after a crash.
         """
         key = path.removesuffix(f"/{VALUE_NAME}")
         for writer in reversed(self.writers):
@@ -114,7 +116,10 @@ class PlainKeysView(EngineView):
         file = await self.open(who, path, truncate_flags(who, self._policy_path(key), size))
         assert isinstance(file, KeyWriter)
         try:
-            file.resize(size)
+            if (record := self.keys.get(key)) is not None and len(record.value) == size:
+                file.discard()
+            else:
+                file.resize(size)
         finally:
             await file.release()
 
@@ -136,6 +141,13 @@ class KeyWriter(BufferedFile):
     async def store(self, content: bytes) -> None:
         self._emptied = False
         await self._area.write(self._who, self.key, content)
+
+    def describe(self) -> str:
+        return DRAFT
+
+    def discard(self) -> None:
+        """Makes `release` store nothing."""
+        self._is_changed = self._emptied = False
 
     async def flush(self, thread: int = 0) -> None:
         if same_process(thread, self._who.identity.pid or 0):

@@ -52,6 +52,7 @@ class ExchangeFile(OpenFile):
 
     direct_io = True
     keep_cache = False
+    needs_flush = True  # so that close(2) reports a request that a takeover has lost
 
     def __init__(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         self._make = answer

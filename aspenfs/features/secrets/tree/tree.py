@@ -7,10 +7,15 @@
 
 The kernel caches no content and no names, and attributes only briefly. Each open(2) checks the policies of
 the calling user again. While this node is sealed, everything except sys/ fails with ENOKEY.
+
+For the daemon's successor, the ledger gets each inode's path and user, and never a value (`readers.py`).
 """
 
+import logging
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
@@ -25,10 +30,15 @@ from aspenfs.features.secrets.core.router import (
 )
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
+from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.kv.types import Event
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
+from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+
+log = logging.getLogger(__name__)
 
 SYSTEM: Final = "sys"
 KEYSPACE: Final = b"s/"
@@ -61,12 +71,17 @@ class SecretsTree(Tree):
     entry_timeout_s = 0.0
     attr_timeout_s = 0.05  # the kernel looks at a directory's mode right after its name
     writable = True
+    keeps_numbers = True
     keyspaces = (KEYSPACE,)
 
     def __init__(
-        self, core: SecretsCore, makes: Mapping[tuple[str, str], ViewFactory], usage: Callable[[], Usage]
+        self,
+        core: SecretsCore,
+        makes: Mapping[tuple[str, str], ViewFactory],
+        usage: Callable[[], Usage],
+        table: Tables = plain_table,
     ) -> None:
-        self.core, self._makes, self._usage = core, makes, usage
+        self.core, self._makes, self._usage, self._table = core, makes, usage, table
         # All users share the root's inode.
         self._inodes = InodeTable(UserPath("", 0, 0), lambda place: place if place.path else None)
         self._groups = {beside for beside, _ in makes if beside}
@@ -124,6 +139,7 @@ class SecretsTree(Tree):
                     opened.mounts.engine(mount),
                     opened.storage(bytes.fromhex(mount.storage)),
                     self.core.clock,
+                    self._table(f"secrets directories {mount.storage}"),
                 )
             )
             self._areas[key] = area
@@ -175,7 +191,17 @@ class SecretsTree(Tree):
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
         place = self._child(parent, name, caller)
-        return self._attr(place, await self._find(place, _pid(caller)))
+        try:
+            return self._attr(place, await self._find(place, _pid(caller)))
+        except errors.Sealed:
+            if parent != ROOT_INO or self._inodes.known(place) is None:
+                raise
+            # After an error the kernel would drop the name, which ends getcwd(2) and detaches the mounts
+            # below it. It gets the error from GETATTR instead, which precedes each use of a directory.
+            return self._attr(place, ViewStat(stat.S_IFDIR))
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        return None if self.core.seal.is_open else (0.0, 0.0)
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
@@ -232,7 +258,17 @@ class SecretsTree(Tree):
         # Use the opener's ids, not those of the lookup: root may have come through another user's inode.
         place = self._inodes.item(ino)._replace(uid=caller.uid, gid=caller.gid)
         area, who, below = await self._at(place, caller.pid)
-        return await area.open(who, below, flags)
+        file = await area.open(who, below, flags)
+        if not isinstance(file, FrozenFile):
+            return file
+        if area is self._system:
+            return Reader(file.content, file.content)
+        version = file.version if isinstance(file, VersionFile) else 0
+        digest = await self._digest(place, file.content)
+        return Reader(file.content, ReaderRecord(caller.uid, caller.gid, caller.pid, version, digest))
+
+    async def _digest(self, place: UserPath, content: bytes) -> bytes:
+        return await self.core.opened().path_hashes.digest(place.path, content)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
@@ -287,6 +323,32 @@ class SecretsTree(Tree):
         if target is not area:
             raise errors.CrossTree("a rename cannot cross mounts of engines")
         await area.rename(who, below, new_below, flags)
+
+    # --- takeover ---
+
+    def describe(self, ino: int) -> UserPath | None:
+        with suppress(errors.Stale):  # it was forgotten while its directory was listed
+            return self._inodes.item(ino)
+        return None
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        self._inodes.adopt({ino: UserPath(*place) for ino, place in described.items()}, last_ino)
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        place = self._inodes.item(ino)
+        if description == areas.DRAFT:  # if only its RELEASE is left, no process gets the error
+            log.warning("secrets: what an open file has not stored yet is lost: uid=%d", place.uid)
+            raise errors.Lost("a draft was in the memory of the previous daemon")
+        if isinstance(description, bytes):
+            return Reader(description, description)
+        record = ReaderRecord(*description)
+        place = place._replace(uid=record.uid, gid=record.gid)
+        return InheritedReader(record, partial(self._read_again, place, record))
+
+    async def _read_again(self, place: UserPath, record: ReaderRecord) -> tuple[bytes, bytes]:
+        area, who, below = await self._at(place, record.pid)
+        content = await area.read_again(who, below, record.version)
+        return content, await self._digest(place, content)
 
     # --- life ---
 

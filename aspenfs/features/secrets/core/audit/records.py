@@ -29,6 +29,7 @@ KEY_BYTES: Final = 32
 HEADS: Final = b"s/a/"
 OK: Final = "ok"
 _HASHES_KEPT: Final = 1024
+_CONTENT: Final = b"\xff content"  # not UTF-8, so sys/audit-hash cannot be asked for its HMAC
 
 
 class AuditRecord(NamedTuple):
@@ -121,6 +122,7 @@ class PathHashes:
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
         self._storage, self._entropy = storage, entropy
         self._made: Callable[[str], str] | None = None
+        self._content_key = b""
 
     async def load(self) -> Callable[[str], str]:
         """Returns the function that hashes a path. Creates the HMAC key if the cluster has none yet."""
@@ -131,8 +133,14 @@ class PathHashes:
                 except errors.Conflict:
                     continue  # another node has made it
             key = entry.value
+            self._content_key = hmac.digest(key, _CONTENT, "sha256")
             self._made = lru_cache(_HASHES_KEPT)(lambda path: hash_path(key, path))
         return self._made
+
+    async def digest(self, path: str, content: bytes) -> bytes:
+        """Returns a digest of a file's content, with which nobody can test a guess without the key."""
+        await self.load()
+        return hmac.digest(self._content_key, path.encode() + b"\0" + content, "sha256")
 
 
 def hash_path(key: bytes, path: str) -> str:

@@ -5,7 +5,7 @@
 
 `KeyHolder` runs in the key process (`features/secrets/service/keyholder/process.py`), whose memory is neither
 swapped nor dumped. Only encrypted bytes, shares and the keys of single rows go in and out; the root key and
-the keyring never leave it in clear. The caller stores the encrypted forms in the replicated state.
+the keyring never reach the daemon in clear. The caller stores the encrypted forms in the replicated state.
 """
 
 from collections.abc import Sequence

@@ -11,7 +11,7 @@ only `s/c/seal`, and accepts no additional field in it. Shares are verified in `
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -22,6 +22,7 @@ from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision, de
 SEAL: Final = b"s/c/seal"
 SPARE: Final = b"s/c/spare"
 NO_SECRETS: Final = "there are no secrets yet: run `aspen secrets init`"
+_UNSETTLED: Final = "unsettled"  # the arguments of `settle`, for `catch_up`
 _CHANGED: Final = "another request has changed how the secrets are opened: try again"
 
 
@@ -62,10 +63,9 @@ class SealConfig(NamedTuple):
 
 
 class ShareSets:
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, store: Store, inherited: dict[str, Any]) -> None:
+        self._store, self._inherited = store, inherited
         self._config: tuple[int, SealConfig] | None = None
-        self._unsettled: tuple[bytes, bool] | None = None  # the arguments of `settle`, for `catch_up`
 
     @property
     def config(self) -> SealConfig | None:
@@ -125,7 +125,7 @@ class ShareSets:
         try:
             await self.settle(new.root, is_shown=is_shown)
         except errors.AspenError:
-            self._unsettled = new.root, is_shown
+            self._inherited[_UNSETTLED] = new.root, is_shown
             return False
         if self.needed().root != new.root:
             raise errors.Conflict(_CHANGED)
@@ -153,13 +153,13 @@ class ShareSets:
         without a majority.
         """
         if self._settling(root, True):
-            self._unsettled = root, True
+            self._inherited[_UNSETTLED] = root, True
 
     async def catch_up(self) -> None:
-        if (unsettled := self._unsettled) is not None:
+        if (unsettled := self._inherited.get(_UNSETTLED)) is not None:
             await self.settle(unsettled[0], is_shown=unsettled[1])
-            if self._unsettled == unsettled:
-                self._unsettled = None
+            if self._inherited.get(_UNSETTLED) == unsettled:
+                del self._inherited[_UNSETTLED]
 
     async def undo(self, former: ShareSet) -> None:
         """Makes the former set current again. The caller must have verified its shares."""

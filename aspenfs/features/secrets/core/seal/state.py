@@ -24,12 +24,14 @@ from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.kv.levels import SAFE_PASSES
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
+from aspenfs.kv.watch import Signal
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
+_STATE, _OPEN, _SEALED_BY_REQUEST = "state", "open", "sealed by request"  # in the ledger
 
 
 class KeyHolderClient(Protocol):
@@ -64,12 +66,21 @@ class InitResult(NamedTuple):
 class Seal:
     """Initializes, unseals and seals the secrets on this node; each node is unsealed separately.
 
-    It is also the `RowKeys` of all sealed storage.
+    It is also the `RowKeys` of all sealed storage. `inherited` is a table that the daemon's successor gets.
     """
 
-    def __init__(self, store: Store, keys: KeyHolderClient, clock: Clock, entropy: Entropy) -> None:
+    def __init__(
+        self,
+        store: Store,
+        keys: KeyHolderClient,
+        clock: Clock,
+        entropy: Entropy,
+        inherited: dict[str, Any] | None = None,
+    ) -> None:
         self._store, self.keys, self._clock, self._entropy = store, keys, clock, entropy
-        self.sets = ShareSets(store)
+        self._inherited = {} if inherited is None else inherited
+        self.sets = ShareSets(store, self._inherited)
+        self.takeover: Signal | None = None  # requests wait for it, while a successor opens the secrets
         self._keyring_at = 0
         self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_initializing = False
@@ -217,6 +228,7 @@ class Seal:
         """
         self._keyring_at = 0
         await self.refresh()
+        self._inherited[_STATE] = _OPEN
 
     async def add_opener(self, name: str, recipient: str) -> None:
         """Stores the root key encrypted for an age recipient, whose identity can then unseal any node without
@@ -234,10 +246,47 @@ class Seal:
             )
         )
 
-    async def seal(self) -> None:
+    async def seal(self, *, by_request: bool = False) -> None:
+        """Discards the keys. After a seal `by_request`, no successor of this daemon unseals by itself."""
+        self._inherited[_STATE] = _SEALED_BY_REQUEST if by_request else None
         self._row_keys.clear()
         self._keyring_at = 0
         await self.keys.end()
+
+    # --- takeover ---
+
+    @property
+    def was_open(self) -> bool:
+        """Whether a daemon of this mount has unsealed, and none has sealed since."""
+        return self._inherited.get(_STATE) == _OPEN
+
+    @property
+    def is_sealed_by_request(self) -> bool:
+        return self._inherited.get(_STATE) == _SEALED_BY_REQUEST
+
+    def forget_open(self) -> None:
+        """Makes `was_open` false, after a takeover that could not unseal."""
+        self._inherited[_STATE] = None
+
+    def begin_takeover(self, ended: Signal) -> None:
+        """Makes requests wait until `end_takeover`."""
+        self.takeover = ended
+
+    def end_takeover(self) -> None:
+        if self.takeover is not None:
+            self.takeover.set()
+        self.takeover = None
+
+    async def unseal_by_handover(self, predecessor: object) -> None:
+        """Unseals with the root key that the previous daemon's key process has left in `predecessor`.
+
+        Raises AccessDenied if an init has replaced the secrets since.
+        """
+        ring = self._store.get(KEYRING)
+        if ring is None:
+            raise self.refusal()
+        await self.keys.ask("take_over", predecessor, ring.value)
+        await self._load_keyring()
 
     # --- `RowKeys` ---
 

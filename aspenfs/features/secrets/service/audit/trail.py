@@ -151,6 +151,7 @@ class AuditTrail:
             if link is not None and link.record >= self._link.record:
                 os.ftruncate(descriptor, start + whole)  # a line that a loss of power has cut
                 self._file, self._size, self._link = descriptor, start + whole, link
+                self._written.set()  # the previous daemon may not have synced or published its last records
                 return
             os.close(descriptor)
             # Numbers are never used twice, whatever has become of that file.

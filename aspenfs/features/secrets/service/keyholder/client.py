@@ -5,6 +5,7 @@ memory.
 import logging
 import os
 import socket
+import struct
 import subprocess
 import sys
 from typing import Any, Final
@@ -37,10 +38,13 @@ class KeyProcess:
 
         Raises Sealed if the process has died or does not respond.
         """
+        passed = None
+        if arguments and isinstance(arguments[0], frames.Descriptor):
+            passed, arguments = arguments[0], arguments[1:]
         async with self._turn:
             with trio.CancelScope(shield=True):  # half an answer would be taken for the next one
                 with trio.move_on_after(ANSWER_S):
-                    return await self._exchange(frames.packed([method, arguments]))
+                    return await self._exchange(frames.packed([method, arguments]), passed)
                 await self.end()
                 raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
 
@@ -68,14 +72,17 @@ class KeyProcess:
             await self.end()
             raise
 
-    async def _exchange(self, frame: bytes) -> Any:
+    async def _exchange(self, frame: bytes, passed: frames.Descriptor | None) -> Any:
         try:
             if self._stream is None:
                 await self._start()
             assert self._stream is not None
+            if passed is not None:
+                rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", passed.number)
+                frame = frame[await self._stream.socket.sendmsg([frame[:1]], [rights]) :]
             await self._stream.send_all(frame)
             return await self._answer()
-        except (trio.BrokenResourceError, EOFError):
+        except (trio.BrokenResourceError, ConnectionError, EOFError):
             await self.end()
             log.warning("the process with the keys has ended: the secrets are sealed here")
             raise errors.Sealed from None

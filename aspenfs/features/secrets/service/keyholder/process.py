@@ -1,7 +1,11 @@
 """The key process. It runs as `python -m` of this module, with a socket as its standard input.
 
 Before it accepts a key, it locks its memory against swapping, and forbids core dumps and inspection by other
-processes. It exits with the daemon, and writes nothing but responses.
+processes. It exits with the daemon, and writes nothing but responses and the message of a handover.
+
+That message goes to the key process of the daemon's successor, which may be of another release:
+
+    format (1 byte: 1) | root key (32 bytes)
 """
 
 import ctypes
@@ -9,18 +13,23 @@ import os
 import resource
 import signal
 import socket
+import struct
 import sys
 from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
+from aspenfs.features.secrets.core.seal.keyring import KEY_BYTES
 from aspenfs.features.secrets.service.keyholder import frames
 from aspenfs.features.secrets.service.keyholder.files import FileKeyHolder
 from aspenfs.host.system import SystemEntropy
 
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE = 1, 4
 _MCL_CURRENT, _MCL_FUTURE = 1, 2
+_HANDOVER_FORMAT: Final = b"\x01"
+_DESCRIPTOR: Final = struct.Struct("i")
+_RIGHTS_BYTES: Final = socket.CMSG_LEN(_DESCRIPTOR.size)
 METHODS: Final = frozenset(
     (
         "found",
@@ -40,6 +49,8 @@ METHODS: Final = frozenset(
         "give_up",
         "open_by_file",
         "found_by_file",
+        "hand_over",
+        "take_over",
     )
 )
 
@@ -68,15 +79,43 @@ def _has_swap() -> bool:
     return len(Path("/proc/swaps").read_text().splitlines()) > 1
 
 
+class ProcessKeyHolder(FileKeyHolder):
+    def hand_over(self, successor: socket.socket) -> None:
+        """Sends the root key. The keyring is not sent, since the store has its newest form."""
+        successor.send(_HANDOVER_FORMAT + self._open()[0])
+
+    def take_over(self, predecessor: socket.socket, keyring: bytes) -> None:
+        """Unseals with the message of `hand_over`, and leaves that in the socket: this daemon may still fail
+        to start.
+
+        Raises NotSupported for an unknown format, and AccessDenied if the key does not decrypt `keyring`.
+        """
+        message = predecessor.recv(1 + KEY_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        if message[:1] != _HANDOVER_FORMAT:
+            raise errors.NotSupported("the previous daemon has left them in a format that this release lacks")
+        self.open_root(message[1:], keyring)
+        self.forget_shares()
+
+
 class KeyServer:
     def __init__(self, connection: socket.socket, holder: KeyHolder) -> None:
         self._connection, self._holder = connection, holder
 
     def serve(self) -> None:
         """Handles requests one at a time until the daemon closes the socket."""
-        while header := self._received(frames.LENGTH_BYTES):
+        while True:
+            header, rights, _, _ = self._connection.recvmsg(frames.LENGTH_BYTES, _RIGHTS_BYTES)
+            if not header:
+                return
+            if len(header) < frames.LENGTH_BYTES:
+                header += self._received(frames.LENGTH_BYTES - len(header))
             method, arguments = frames.unpacked(self._received(frames.length(header)))
-            self._connection.sendall(frames.packed(self.answer(method, arguments)))
+            if rights:
+                with socket.socket(fileno=_DESCRIPTOR.unpack(rights[0][2])[0]) as passed:
+                    answer = self.answer(method, [passed, *arguments])
+            else:
+                answer = self.answer(method, arguments)
+            self._connection.sendall(frames.packed(answer))
 
     def _received(self, size: int) -> bytes:
         return self._connection.recv(size, socket.MSG_WAITALL)
@@ -93,7 +132,7 @@ class KeyServer:
 
 def main() -> None:
     connection = socket.socket(fileno=os.dup(0))
-    server = KeyServer(connection, FileKeyHolder(SystemEntropy()))
+    server = KeyServer(connection, ProcessKeyHolder(SystemEntropy()))
     error = message = ""
     try:
         protect(int(sys.argv[1]))

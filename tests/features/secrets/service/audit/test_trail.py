@@ -332,6 +332,19 @@ async def test_a_full_file_is_synced_and_closed_and_the_head_waits_for_a_quorum(
     os.close(trail._file)
 
 
+@in_trio
+async def test_a_successor_syncs_the_last_records_of_the_previous_daemon(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.features.secrets.service.audit.trail.SYNC_S", 0)
+    record(previous := place.open())
+    trail = place.open()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trail.run)
+        await until(lambda: trail.synced == previous.head)
+        nursery.cancel_scope.cancel()
+
+
 def replace_os(monkeypatch: pytest.MonkeyPatch, **functions: Any) -> None:
     monkeypatch.setattr(
         "aspenfs.features.secrets.service.audit.trail.os", SimpleNamespace(**vars(os) | functions)

@@ -1,0 +1,68 @@
+"""Files that are open for reading, and how they go on under the daemon's successor.
+
+The ledger must hold no value. So it gets the opener, the version, and a digest of the content under a key
+that only an unsealed node has. The successor reads the file again as that user, so the seal, the policies and
+the audit trail apply, and serves it if the digest is the same.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from aspenfs import errors
+from aspenfs.vfs.bytes_file import FrozenFile
+from aspenfs.vfs.tree import OpenFile
+
+
+class ReaderRecord(NamedTuple):
+    """The ledger's description of a file that is open for reading. `version` is 0 if none applies."""
+
+    uid: int
+    gid: int
+    pid: int
+    version: int
+    digest: bytes
+
+
+class VersionFile(FrozenFile):
+    """The content of one version of a KV secret, or of one of its fields."""
+
+    def __init__(self, content: bytes, version: int) -> None:
+        super().__init__(content)
+        self.version = version
+
+
+class Reader(FrozenFile):
+    """A file that this daemon has opened for reading."""
+
+    def __init__(self, content: bytes, record: ReaderRecord | bytes) -> None:
+        """`record` is the content itself if that is public."""
+        super().__init__(content)
+        self._record = record
+
+    def describe(self) -> ReaderRecord | bytes:
+        return self._record
+
+
+class InheritedReader(OpenFile):
+    """A file that an earlier daemon has opened for reading. `load` returns its content and the digest now."""
+
+    def __init__(self, record: ReaderRecord, load: Callable[[], Awaitable[tuple[bytes, bytes]]]) -> None:
+        self._record, self._load = record, load
+        self._content: bytes | None = None
+
+    def describe(self) -> ReaderRecord:
+        return self._record
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """Raises Sealed until the node is unsealed, and Lost if the user cannot read that content any
+        more.
+        """
+        if self._content is None:
+            try:
+                content, digest = await self._load()
+            except (errors.NotFound, errors.AccessDenied, errors.InvalidArgument) as error:
+                raise errors.Lost(f"this open file cannot be read again: {error}") from None
+            if digest != self._record.digest:
+                raise errors.Lost("the content of this open file is gone: open it again")
+            self._content = content
+        return self._content[offset : offset + size]

@@ -1,0 +1,127 @@
+"""secrets/ across a restart and a crash: the keys, what programs hold, and what the keeper must not have."""
+
+import errno
+import json
+import os
+import re
+import socket
+import subprocess
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tests.mount.needles import Needles
+
+NAME = "canary-cage"  # in the ledger and in the state: it shows that the search looks at the right places
+
+
+def memory_of(pid):
+    """What the process can have written, without the slots and the ledger."""
+    parts = []
+    with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+        for start, end in re.findall(
+            r"^(\w+)-(\w+) rw-p", Path(f"/proc/{pid}/maps").read_text(), re.MULTILINE
+        ):
+            with suppress(OSError):  # unmapped meanwhile
+                parts.append(os.pread(memory.fileno(), int(end, 16) - int(start, 16), int(start, 16)))
+    return b"".join(part for part in parts if part.count(0) < len(part))
+
+
+def data_of(path):
+    """The bytes of a sparse file, without its holes."""
+    parts, end = [], 0
+    with path.open("rb", buffering=0) as file, suppress(OSError):  # ENXIO after the last data
+        while True:
+            start = file.seek(end, os.SEEK_DATA)
+            end = file.seek(start, os.SEEK_HOLE)
+            parts.append(os.pread(file.fileno(), end - start, start))
+    return b"".join(parts)
+
+
+def descriptors_of(pid):
+    return {path: os.readlink(path) for path in Path(f"/proc/{pid}/fd").iterdir()}
+
+
+def root_key(mount, share):
+    for path in filter(Path.is_file, mount.state.rglob("*")):
+        if found := re.search(rb"\xa4root\xc4\x3c(.{12})(.{48})", data_of(path), re.DOTALL):
+            return AESGCM(bytes.fromhex(share)).decrypt(*found.groups(), b"aspenfs secrets root key 1")
+    raise AssertionError("the state has no sealed root key")
+
+
+def kept_by(keeper, needles):
+    found = {"memory": needles.names_in(memory_of(keeper))}
+    for path, target in descriptors_of(keeper).items():
+        if memfd := re.match(r"/memfd:aspenfs-(\w+)", target):
+            found[memfd[1]] = needles.names_in(data_of(path))
+    return found
+
+
+def errno_of(call, *arguments):
+    with pytest.raises(OSError) as raised:  # noqa: PT011 – the caller checks which
+        call(*arguments)
+    return raised.value.errno
+
+
+def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_the_keeper(own_mount):
+    mount, secrets = own_mount, own_mount.mountpoint / "secrets"
+    keeper = int((mount.state / "keeper.pid").read_text())
+    (share,) = json.loads(mount.aspen("secrets", "init", "--shares=1", "--threshold=1", "--json"))["keys"]
+    value, secret, bound = os.urandom(16).hex().encode(), secrets / "secret" / NAME, mount.base / "bound"
+    needles, keys = Needles(), Needles()
+    for name, needle in {
+        "value": value,
+        "share": bytes.fromhex(share),
+        "root": root_key(mount, share),
+    }.items():
+        needles.add(name, needle)
+    keys.add("root", root_key(mount, share))
+    needles.add("name", NAME)
+    clean = {"memory": set(), "slots": set(), "ledger": {"name"}}
+    secret.write_bytes(value * 300)  # more than a page
+    (secrets / "secret/empty").mkdir()
+    (secrets / "transit/k").mkdir()
+    bound.touch()
+    with ExitStack() as stack:
+        subprocess.run(["mount", "--bind", secret, bound], check=True)
+        stack.callback(subprocess.run, ["umount", "-l", bound], check=True)
+        shell = stack.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=secrets / "secret"))
+        reader, empty = os.open(secret, os.O_RDONLY), os.open(secrets / "secret/empty", os.O_RDONLY)
+        stack.callback(os.close, reader)
+        stack.callback(os.close, empty)
+        assert os.read(reader, 32) == value
+        secret.write_bytes(value)
+        lost = [os.open(secret, os.O_WRONLY | os.O_TRUNC), os.open(secrets / "transit/k/encrypt", os.O_RDWR)]
+        for descriptor in lost:
+            os.write(descriptor, value[:-1] + b"-" + value)
+        held, number = descriptors_of(keeper), secret.stat().st_ino
+        assert kept_by(keeper, needles) == clean
+
+        # The first successor gets the key, and fails. The second one must find it too.
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            mount.aspen("restart", "-o", f"http=127.0.0.1:{taken.getsockname()[1]}", check=False)
+        mount.await_successor()
+        assert (secret.read_bytes(), bound.read_bytes(), secret.stat().st_ino) == (value, value, number)
+        assert os.pread(reader, 1 << 20, 32) == value * 299
+        assert os.listdir(empty) == []
+        for descriptor in lost:
+            assert errno_of(os.write, descriptor, b"more") == errno_of(os.close, descriptor) == errno.EIO
+        assert "has not stored yet is lost" in mount.new_log()
+        assert kept_by(keeper, needles) == clean
+        assert len(descriptors_of(keeper)) == len(held)  # the socket with the key is closed
+        assert not keys.names_in(memory_of(mount.pid))
+
+        mount.crash()
+        assert "run `aspen secrets unseal`" in mount.new_log()
+        assert b"run `aspen secrets unseal`" in mount.aspen("status")
+        for call in (secret.read_bytes, bound.read_bytes, secret.parent.stat, lambda: os.pread(reader, 1, 0)):
+            assert errno_of(call) == errno.ENOKEY
+        assert os.readlink(f"/proc/{shell.pid}/cwd") == str(secret.parent)  # not "(deleted)"
+        (secrets / "sys/unseal").write_text(share)
+        assert (bound.read_bytes(), os.pread(reader, 1 << 20, 32)) == (value, value * 299)
+        assert kept_by(keeper, needles) == clean
+    trail = (mount.state / "audit/0000000000000001.jsonl").read_text()
+    assert re.findall(r'"sys/(\w+over)"', trail) == ["handover", "takeover", "takeover"]
+    assert set().union(*needles.search(mount.state).values()) == {"name"}
