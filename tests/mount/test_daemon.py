@@ -165,10 +165,12 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
     keeper = int((unmounted.state / "keeper.pid").read_text())
     os.kill(keeper, signal.SIGSTOP)
     with subprocess.Popen([helper, unmounted.mountpoint, "-t", "fuse.aspen"]) as unmounting:
-        assert wait_for(lambda: not alive(unmounted.pid), 60)
-        with pytest.raises(subprocess.TimeoutExpired):  # the keeper has a file open on the state's disk
-            unmounting.wait(0.3)
-        os.kill(keeper, signal.SIGCONT)
+        try:
+            assert wait_for(lambda: not alive(unmounted.pid), 60)
+            with pytest.raises(subprocess.TimeoutExpired):  # the keeper has a file open on the state's disk
+                unmounting.wait(0.3)
+        finally:
+            os.kill(keeper, signal.SIGCONT)
     assert unmounting.returncode == 0
     assert "the daemon ends" in unmounted.new_log()
     # A keeper would kill a daemon that a busy machine holds up for so short a time.
