@@ -18,6 +18,7 @@ from aspenfs.fuse.slots import Slots
 log = logging.getLogger(__name__)
 
 LAST_REQUESTS_S: Final = 30.0  # a request that lacks a majority fails after ten, and then perhaps another one
+_LAST_READS_S: Final = 0.5  # that a handover waits for a slow read, such as one that runs git
 _DRAINED_S: Final = 0.002  # between two looks at the slots during a handover
 READ_AHEAD_KIB: Final = 1024  # one READ per MiB instead of eight (reference measurement: +30 %)
 
@@ -150,8 +151,9 @@ async def _terminate_on(
             tap.stop_reading()
         calls.endless.stop(hands_over=slots is not None)
         pyfuse3.terminate()
+        reads_end_s = trio.current_time() + _LAST_READS_S
         with trio.move_on_after(LAST_REQUESTS_S) as waiting:
-            while slots is None or not slots.is_drained:  # noqa: ASYNC110 – the tap frees the slots
+            while slots is None or not slots.is_drained(of_reads=trio.current_time() < reads_end_s):  # noqa: ASYNC110
                 await trio.sleep(LAST_REQUESTS_S if slots is None else _DRAINED_S)
         if waiting.cancelled_caught:
             log.warning("requests are still under way: they are given up")

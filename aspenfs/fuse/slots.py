@@ -29,9 +29,11 @@ _PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")  # of a request;
 
 _FORGETS: Final = frozenset({2, 42})
 _UNANSWERED: Final = _FORGETS | {36}  # INTERRUPT
-_WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 16, 21, 24, 33
+_OPEN, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 14, 16, 21, 24, 33
 # They may wait for a request that is not read yet, and can be repeated: SETLK, SETLKW, READDIRPLUS, LSEEK.
 _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
+# LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, OPENDIR, GETLK, STATX
+_READS: Final = frozenset({1, 3, 5, 15, 17, 22, 23, 27, 31, 52})
 # The changes of names, and where their names begin: SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK,
 # CREATE, RENAME2.
 _NAMES_AT: Final = {6: 0, 8: 16, 9: 8, 10: 0, 11: 0, 12: 8, 13: 8, 35: 16, 45: 16}
@@ -104,10 +106,20 @@ class Slots:
 
     # --- handing over ---
 
-    @property
-    def is_drained(self) -> bool:
-        """Whether all requests are answered, except those that are left to the successor."""
-        return all(header.opcode in _LEFT_TO_SUCCESSOR for _, header in self._requests())
+    def is_drained(self, *, of_reads: bool) -> bool:
+        """Whether all changes, and with `of_reads` all reads, are answered, except the requests that are
+        always left to the successor.
+        """
+        return all(
+            header.opcode in _LEFT_TO_SUCCESSOR or (not of_reads and self._only_reads(number, header))
+            for number, header in self._requests()
+        )
+
+    def _only_reads(self, number: int, header: tap.FuseInHeader) -> bool:
+        if header.opcode != _OPEN:
+            return header.opcode in _READS
+        flags = struct.unpack_from("=I", self._memory, self._offset(number) + tap.ARGUMENTS)[0]
+        return not flags & (os.O_ACCMODE | os.O_TRUNC)
 
     # --- taking over ---
 

@@ -191,6 +191,16 @@ def test_no_call_of_busy_programs_fails_at_a_restart(kept: Mount, here: Path) ->
     assert "log_level=debug" in (kept.state / "mount.json").read_text()
 
 
+def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path) -> None:
+    with ThreadPoolExecutor() as pool:
+        arm(kept, "lookup wait")
+        looking = pool.submit(failure, os.stat, here / "absent")
+        assert wait_for(lambda: not (kept.base / "fault").exists(), 10)
+        kept.restart()
+        assert looking.result(10) == errno.ENOENT
+    assert "given up" not in kept.new_log()
+
+
 def test_a_write_under_way_is_repeated_but_an_append_is_not(kept: Mount, here: Path) -> None:
     data = os.urandom(1 << 20)
     with (here / "file").open("wb", buffering=0) as file, (here / "log").open("ab", buffering=0) as log:

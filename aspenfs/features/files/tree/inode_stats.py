@@ -39,7 +39,7 @@ class InodeStats:
         self.keep_atime = keep_atime
         # Inodes without a row that the kernel has not forgotten yet.
         self.deleted: dict[int, Attr] = volume.table("files.deleted", Attr._make)
-        self.in_doubt: set[int] = set()  # open files whose creation may have ended with the previous daemon
+        self.in_doubt: set[int] = set()  # inherited open files, whose creation may be lost
         self.atimes: dict[int, int] = {}  # access times that are not written yet
 
     def current(self, ino: int) -> Attr:

@@ -437,10 +437,9 @@ class FilesTree(Tree):
     # --- takeover ---
 
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
-        handles = self.mount.inherited_handles()
-        self.stats.in_doubt = {ino for ino in handles.values() if not self.store.get(layout.inode_key(ino))}
+        self.stats.in_doubt = opened = set(self.mount.inherited_handles().values())
         self.gate.take_over()
-        self.orphans.take_over(set(handles.values()).__contains__)
+        self.orphans.take_over(opened.__contains__)
         self.locks.take_over(self.mount.all_inherited_handles())  # it has those of kv/ too
         for ino in [ino for ino in self.stats.deleted if not self.mount.knows(ino)]:
             self.stats.forget(ino)
