@@ -32,12 +32,22 @@ class Directories:
         self.inodes, self.coherence, self._paths = inodes, coherence, paths
         self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
         self._handles: dict[int, OpenFile | None] = {}
+        self._records: dict[int, Any] = inodes.table("directories")  # `OpenFile.describe`, by handle
         self._last_handle = 0
 
     def take_over(self, generation: int, first_handle: int) -> None:
         """Keeps new handles and listings apart from those of the mount's earlier daemons."""
         self._last_handle = first_handle
         self.listings.skip_generations(generation * _GENERATIONS_APART)
+
+    def hand_over(self) -> None:
+        for fh, directory in self._handles.items():
+            self._keep(fh, directory)
+
+    def _keep(self, fh: int, directory: OpenFile | None) -> None:
+        self._handles[fh] = directory
+        if directory is not None:
+            self._records[fh] = directory.describe()
 
     async def opendir(self, inode: int, caller: Caller | None = None) -> int:
         """Waits for a barrier, so that the listing shows every finished change. Returns a handle, never 0."""
@@ -48,7 +58,7 @@ class Directories:
         if tree.shows_store:
             await self.coherence.before_listing(tree, ino)
         self._last_handle += 1
-        self._handles[self._last_handle] = tree.open_directory(ino)
+        self._keep(self._last_handle, tree.open_directory(ino))
         return self._last_handle
 
     def opened(self, inode: int, fh: int) -> OpenFile | None:
@@ -56,10 +66,14 @@ class Directories:
         the kernel has opened the directory without OPENDIR.
         """
         tree, ino = self.inodes.locate(inode)
-        return self._handles.get(fh) or tree.open_directory(ino)
+        directory = self._handles.get(fh) or tree.open_directory(ino, self._records.get(fh))
+        if fh:
+            self._keep(fh, directory)
+        return directory
 
     def release(self, fh: int) -> None:
         self._handles.pop(fh, None)
+        self._records.pop(fh, None)
 
     async def names(self, inode: int, position: int, limit: int) -> Sequence[tuple[bytes, int]]:
         """Returns up to `limit` names after `position`, each with its own position, without . and ..

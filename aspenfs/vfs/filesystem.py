@@ -558,6 +558,7 @@ class FileSystem:
         """Records what is not recorded at each change. Call it when the store changes no more."""
         for fh, handle in self.handles.items():
             self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
+        self.directories.hand_over()
         self.paths.hand_over()
 
     # --- changes ---

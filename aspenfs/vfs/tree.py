@@ -337,9 +337,9 @@ class Tree:
         """Opens a file with the `flags` of open(2). The tree must handle O_TRUNC itself."""
         raise errors.NotFound(ino)
 
-    def open_directory(self, ino: int) -> OpenFile | None:
+    def open_directory(self, ino: int, description: Any = None) -> OpenFile | None:
         """Returns an object whose `sync` serves fsync(2) of this open directory, or None to sync all trees
-        instead.
+        instead. If an earlier daemon has opened it, `description` is that object's `OpenFile.describe`.
         """
         return None
 

@@ -180,8 +180,11 @@ class FilesTree(Tree):
             self.removers.note_writer(ino, caller)
         return await self.open_files.open(ino, flags, caller)
 
-    def open_directory(self, ino: int) -> OpenFile:
-        return ErrorReportingFile(self.gate, ino)
+    def open_directory(self, ino: int, description: Any = None) -> OpenFile:
+        directory = ErrorReportingFile(self.gate, ino)
+        if description is not None:
+            directory.errors_seen = description
+        return directory
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         return self.listing.list_names(ino, behind, limit)

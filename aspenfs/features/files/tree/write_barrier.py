@@ -9,7 +9,7 @@ left to wait for.
 """
 
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, scopes
@@ -264,6 +264,9 @@ class ErrorReportingFile(OpenFile):
 
     def __init__(self, gate: WriteBarrier, ino: int) -> None:
         self.gate, self.ino, self.errors_seen = gate, ino, gate.error_count
+
+    def describe(self) -> Any:
+        return self.errors_seen
 
     def raise_late_error(self, *, syncs: bool = False) -> None:
         gate, since = self.gate, self.errors_seen

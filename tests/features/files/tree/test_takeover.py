@@ -1,0 +1,35 @@
+"""files/ under a series of daemons. tests/mount/ has the takeovers of real mounts."""
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.tree.tree import FilesTree
+from tests.features.files.core.volumes import Setup
+from tests.vfs.successors import Successors
+
+
+def test_a_directory_that_was_open_in_a_crash_reports_the_loss_of_a_closed_file_once():
+    setup = Setup()
+
+    def make(mount):
+        volume = Volume(setup.store, setup.volume.chunks, setup.clock, nowsync=True, table=mount.table)
+        return FilesTree(volume, setup.tree.usage, mount)
+
+    async def main():
+        await setup.volume.format()
+        daemons = Successors(make)
+        root = await daemons.inode("")
+        fh = await daemons.fs.directories.opendir(root)
+        daemons.fs.inodes.trees[1].volume.uncommitted[7] = None
+
+        async def sync_after(takeover):
+            takeover()
+            await daemons.fs.directories.opened(root, fh).sync(False)
+
+        with pytest.raises(errors.Lost):
+            await sync_after(daemons.crash)
+        await sync_after(daemons.restart)
+
+    trio.run(main)
