@@ -26,7 +26,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 # What a call is, as far as the promises of a takeover tell calls apart.
-PLAIN, NAME, APPEND, WRITE, SECRET, MEMORY = "other", "name", "append", "write", "secret", "memory"
+PLAIN, NAME, APPEND, WRITE = "other", "name", "append", "write"
+SECRET, PUBLISH, MEMORY = "secret", "publish", "memory"
 BLOCK_BYTES: Final = 4096
 BLOCKS: Final = 32
 OWN: Final = "resident"  # the name of the topic, the repository and the secrets' directory
@@ -344,14 +345,8 @@ class Reader(Program):
         if (found := self.read(path, self.kind)) != self.contents[path]:
             self.wrong(f"{path} has {found!r:.100}")
         path = self.rng.choice(list(self.held))
-        try:
-            number = self.call(self.kind, os.fstat, self.held[path]).st_ino
-            found = self.fetch(self.held[path], self.kind)
-        except Failed:
-            if self.kind == SECRET:  # the version that it has opened was in memory
-                old, self.held[path] = self.held[path], self.call(SECRET, os.open, path, os.O_RDONLY)
-                self.call(SECRET, os.close, old)
-            raise
+        number = self.call(self.kind, os.fstat, self.held[path]).st_ino
+        found = self.fetch(self.held[path], self.kind)
         if (number, found) != (self.numbers[path], self.contents[path]):
             self.wrong(f"the descriptor of {path} shows another object: inode {number}, {found!r:.100}")
 
@@ -381,23 +376,25 @@ class Publisher(Program):
     def __init__(self, job: Job, name: str) -> None:
         super().__init__(job, name)
         os.chdir(self.mountpoint / "topics" / OWN)
-        self.tree, self.writer = "topics", os.open("publish", os.O_WRONLY | os.O_APPEND)
-        self.stream: int | None = None
+        self.tree, self.held = "topics", dict[str, int]()
+
+    def use(self, name: str, flags: int, kind: str, function: Callable[..., Any], argument: object) -> None:
+        """Makes a call on a file that stays open until it gives an error."""
+        if name not in self.held:
+            self.held[name] = self.call(PLAIN, os.open, name, flags)
+        try:
+            self.call(kind, function, self.held[name], argument)
+        except Failed:
+            self.call(kind, os.close, self.held.pop(name))
+            raise
 
     def change(self, state: tuple[int, bytes]) -> Iterator[tuple[int, bytes]]:
         line = b"%08x" % self.rng.getrandbits(32)
         yield state[0] + 1, line
-        self.call(APPEND, os.write, self.writer, line + b"\n")
+        self.use("publish", os.O_WRONLY | os.O_APPEND, PUBLISH, os.write, line + b"\n")
 
     def look(self) -> tuple[int, bytes]:
-        if self.stream is None:
-            self.stream = self.call(PLAIN, os.open, "stream", os.O_RDONLY | os.O_NONBLOCK)
-        try:
-            self.call(MEMORY, os.read, self.stream, 1)
-        except Failed:
-            stream, self.stream = self.stream, None
-            self.call(MEMORY, os.close, stream)
-            raise
+        self.use("stream", os.O_RDONLY | os.O_NONBLOCK, MEMORY, os.read, 1)
         offset = max(map(int, self.call(PLAIN, os.listdir, "0")))
         return offset, self.read(f"0/{offset}")
 

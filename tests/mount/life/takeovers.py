@@ -23,8 +23,8 @@ from aspenfs.limits import SESSION_KEEPALIVE_MS, SESSION_TTL_MS
 from tests.mount.clusters import Node
 from tests.mount.life import residents
 from tests.mount.life.files import load
-from tests.mount.life.residents import APPEND, MEMORY, NAME, OWN, SECRET, WRITE, Failure, Job
-from tests.mount.life.world import ABSENT, PATIENCE_S, Broken, World, connect, vault
+from tests.mount.life.residents import APPEND, MEMORY, NAME, OWN, PUBLISH, SECRET, WRITE, Failure, Job
+from tests.mount.life.world import ABSENT, PATIENCE_S, Broken, World, connect, git, vault
 from tests.mount.mounting import ROOT, read_pid, wait_for
 
 CRASHES: Final = "crashes"
@@ -61,10 +61,10 @@ def handover(world: World, rng: random.Random) -> None:
 def crash(world: World, rng: random.Random) -> None:
     """SIGKILL for the daemon alone, and for some successors as they start, under the same programs."""
     world.explain(r"a successor starts", r"successor has failed: it was killed by signal 9")
-    world.explain(r"may have happened", r"may have ended two daemons", r"\blost\b")
+    world.explain(r"may have happened", r"may have ended two daemons", r"\blost\b", r"secrets are sealed")
     node, start_s = rng.choice(world.nodes), 0.0
     with _programs(world, rng, node) as faults:
-        for _ in range(rng.randint(4, 10)):
+        for _ in range(rng.randint(6, 12)):
             time.sleep(rng.uniform(0, 1))
             with _replacing(world, node, faults) as kills:
                 _kill(node.pid, kills)
@@ -136,12 +136,16 @@ def _prepare(world: World, node: Node) -> None:
             vault(client, "update", f"secret/data/{OWN}/{name}", data={"value": f"secret {name}"})
     node.aspen("forge", "create", OWN)
     node.sh(f"mkdir topics/{OWN}; seq 8 > topics/{OWN}/publish")
+    work, repository = node.base / OWN, str(node.mountpoint / f"forge/{OWN}.git")
+    git(node.base, "init", "--template=", OWN)
+    git(work, "commit", "--allow-empty", "-m", "Begin")
+    git(work, "push", repository, "HEAD:refs/heads/main")  # the first push decides what HEAD names
 
 
 @contextlib.contextmanager
 def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fault]]:
     """Runs the programs on a node during the body, which gets the list of its faults. Then judges them."""
-    world.explain(*ABSENT, r"in the memory of the previous daemon")
+    world.explain(*ABSENT, r"in the memory of the previous daemon", r"has not stored yet is lost")
     _prepare(world, node)
     defers = [] if len(world.nodes) == 1 else [APPEND, WRITE] + [NAME] * node.is_nowsync
     faults: list[Fault] = []
@@ -213,6 +217,8 @@ def excuse(failure: Failure, faults: list[Fault]) -> str:
         return "an append under way" if failure.kind == APPEND else "a change of a name under way"
     if has_crashed and failure.is_deferred:
         return "uncommitted changes in a cluster"
-    if (recent and failure.kind == MEMORY) or (has_crashed and failure.kind == SECRET):
+    if has_crashed and failure.kind == PUBLISH:
+        return "an open `publish` after a crash"
+    if recent and failure.kind == MEMORY:
         return "kept in memory"
     return "a call that two crashes interrupted" if kills > 1 else ""
