@@ -163,9 +163,9 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
             wait_for(lambda: journal.read_text().count("\n") >= len(residents.PROGRAMS), PATIENCE_S)
             assert journal.read_text().split() == ['["ready"]'] * len(residents.PROGRAMS), journal.read_text()
             yield faults
-            has_session = len(world.nodes) == 1 or all(
-                fault.ended - fault.begun < SESSION_S for fault in faults if fault.kills
-            )
+            slow = sum(fault.ended - fault.begun >= SESSION_S for fault in faults if fault.kills)
+            world.counts[f"crashes that took {SESSION_S:g} s or more"] += slow
+            has_session = len(world.nodes) == 1 or not slow
             for other in world.nodes if has_session else ():
                 for path in (f"{files}/holder-in-files/flock", f"{keys}/holder-in-kv/flock"):
                     taken = other.sh(f"flock -n {path} echo {path}", check=False)
