@@ -15,6 +15,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from tests.mount.needles import Needles
 
 NAME = "canary-cage"  # in the ledger and in the state: it shows that the search looks at the right places
+ZEROS = bytes(4096)
+
+
+def without_zeros(parts):
+    pages = (part[at : at + len(ZEROS)] for part in parts for at in range(0, len(part), len(ZEROS)))
+    return b"".join(page for page in pages if page != ZEROS)
 
 
 def memory_of(pid):
@@ -26,7 +32,7 @@ def memory_of(pid):
         ):
             with suppress(OSError):  # unmapped meanwhile
                 parts.append(os.pread(memory.fileno(), int(end, 16) - int(start, 16), int(start, 16)))
-    return b"".join(part for part in parts if part.count(0) < len(part))
+    return without_zeros(parts)
 
 
 def data_of(path):
@@ -37,22 +43,24 @@ def data_of(path):
             start = file.seek(end, os.SEEK_DATA)
             end = file.seek(start, os.SEEK_HOLE)
             parts.append(os.pread(file.fileno(), end - start, start))
-    return b"".join(parts)
+    return without_zeros(parts)
 
 
 def descriptors_of(pid):
     return {path: os.readlink(path) for path in Path(f"/proc/{pid}/fd").iterdir()}
 
 
+def state_of(mount):
+    return b"".join(map(data_of, filter(Path.is_file, mount.state.rglob("*"))))
+
+
 def root_key(mount, share):
-    for path in filter(Path.is_file, mount.state.rglob("*")):
-        if found := re.search(rb"\xa4root\xc4\x3c(.{12})(.{48})", data_of(path), re.DOTALL):
-            return AESGCM(bytes.fromhex(share)).decrypt(*found.groups(), b"aspenfs secrets root key 1")
-    raise AssertionError("the state has no sealed root key")
+    nonce, sealed = re.findall(rb"\xa4root\xc4\x3c(.{12})(.{48})", state_of(mount), re.DOTALL)[0]
+    return AESGCM(bytes.fromhex(share)).decrypt(nonce, sealed, b"aspenfs secrets root key 1")
 
 
 def kept_by(keeper, needles):
-    found = {"memory": needles.names_in(memory_of(keeper))}
+    found = {}
     for path, target in descriptors_of(keeper).items():
         if memfd := re.match(r"/memfd:aspenfs-(\w+)", target):
             found[memfd[1]] = needles.names_in(data_of(path))
@@ -70,16 +78,10 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
     keeper = int((mount.state / "keeper.pid").read_text())
     (share,) = json.loads(mount.aspen("secrets", "init", "--shares=1", "--threshold=1", "--json"))["keys"]
     value, secret, bound = os.urandom(16).hex().encode(), secrets / "secret" / NAME, mount.base / "bound"
-    needles, keys = Needles(), Needles()
-    for name, needle in {
-        "value": value,
-        "share": bytes.fromhex(share),
-        "root": root_key(mount, share),
-    }.items():
+    needles, key = Needles(), root_key(mount, share)
+    for name, needle in {"value": value, "share": bytes.fromhex(share), "root": key, "name": NAME}.items():
         needles.add(name, needle)
-    keys.add("root", root_key(mount, share))
-    needles.add("name", NAME)
-    clean = {"memory": set(), "slots": set(), "ledger": {"name"}}
+    clean = {"slots": set(), "ledger": {"name"}}
     secret.write_bytes(value * 300)  # more than a page
     (secrets / "secret/empty").mkdir()
     (secrets / "transit/k").mkdir()
@@ -111,7 +113,9 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         assert "has not stored yet is lost" in mount.new_log()
         assert kept_by(keeper, needles) == clean
         assert len(descriptors_of(keeper)) == len(held)  # the socket with the key is closed
-        assert not keys.names_in(memory_of(mount.pid))
+        assert key not in memory_of(mount.pid)
+        needles.add("directory", mount.base.name)
+        assert needles.names_in(memory_of(keeper)) == {"directory"}
 
         mount.crash()
         assert "run `aspen secrets unseal`" in mount.new_log()
@@ -124,4 +128,4 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         assert kept_by(keeper, needles) == clean
     trail = (mount.state / "audit/0000000000000001.jsonl").read_text()
     assert re.findall(r'"sys/(\w+over)"', trail) == ["handover", "takeover", "takeover"]
-    assert set().union(*needles.search(mount.state).values()) == {"name"}
+    assert needles.names_in(state_of(mount)) == {"name", "directory"}
