@@ -88,6 +88,10 @@ class Program:
     def look(self) -> Any:
         return None
 
+    def has_gap(self, found: Any, possible: list[Any]) -> bool:
+        """Whether `found` may result from calls that have succeeded after earlier ones were lost."""
+        return False
+
     def run(self) -> None:
         self.sync()
         state, previous = self.look(), time.monotonic()
@@ -119,7 +123,7 @@ class Program:
                 if os.path.exists(f"{self.job.base}/stop"):
                     return state
                 time.sleep(0.05)
-        if found not in possible:
+        if found not in possible and not (has_failed and may_lose and self.has_gap(found, possible)):
             after = "an error" if has_failed else "no error"
             self.wrong(f"after {after} it finds {found!r:.300}, and expects {possible[-1]!r:.300}")
         return found
@@ -270,6 +274,12 @@ class Renamer(Program):
                 yield (state := state | {"directory": None})
                 self.call(NAME, os.mkdir, "directory")
 
+    def has_gap(self, found: Any, possible: list[Any]) -> bool:
+        """A change of a name does not report the loss of an earlier one; the sync after both does."""
+        names = {name for state in possible for name in state}
+        contents = {data for state in possible for data in state.values()}
+        return found.keys() <= names and set(found.values()) <= contents
+
     def sync(self) -> None:
         self.call(NAME if NAME in self.job.defers else PLAIN, os.fsync, self.directory)
 
@@ -371,7 +381,7 @@ class Drafter(Program):
 
 
 class Publisher(Program):
-    """Publishes lines to a topic, and follows its stream. Its state is the newest offset and message."""
+    """Publishes lines to a topic, and follows its stream. Its state is the last offset and two messages."""
 
     def __init__(self, job: Job, name: str) -> None:
         super().__init__(job, name)
@@ -388,15 +398,15 @@ class Publisher(Program):
             self.call(kind, os.close, self.held.pop(name))
             raise
 
-    def change(self, state: tuple[int, bytes]) -> Iterator[tuple[int, bytes]]:
+    def change(self, state: tuple[int, bytes, bytes]) -> Iterator[tuple[int, bytes, bytes]]:
         line = b"%08x" % self.rng.getrandbits(32)
-        yield state[0] + 1, line
+        yield state[0] + 1, state[2], line
         self.use("publish", os.O_WRONLY | os.O_APPEND, PUBLISH, os.write, line + b"\n")
 
-    def look(self) -> tuple[int, bytes]:
+    def look(self) -> tuple[int, bytes, bytes]:
         self.use("stream", os.O_RDONLY | os.O_NONBLOCK, MEMORY, os.read, 1)
         offset = max(map(int, self.call(PLAIN, os.listdir, "0")))
-        return offset, self.read(f"0/{offset}")
+        return offset, self.read(f"0/{offset - 1}"), self.read(f"0/{offset}")
 
 
 class Pusher(Program):

@@ -61,7 +61,8 @@ def handover(world: World, rng: random.Random) -> None:
 def crash(world: World, rng: random.Random) -> None:
     """SIGKILL for the daemon alone, and for some successors as they start, under the same programs."""
     world.explain(r"a successor starts", r"successor has failed: it was killed by signal 9")
-    world.explain(r"may have happened", r"may have ended two daemons", r"\blost\b", r"secrets are sealed")
+    world.explain(r"may have happened", r"may have ended two daemons", r"was not committed when")
+    world.explain(r"\blost\b", r"secrets are sealed")
     node, start_s = rng.choice(world.nodes), 0.0
     with _programs(world, rng, node) as faults:
         for _ in range(rng.randint(6, 12)):
@@ -211,6 +212,9 @@ def excuse(failure: Failure, faults: list[Fault]) -> str:
     kills = sum(failure.begun - DYING_S <= at <= failure.ended for fault in recent for at in fault.kills)
     if failure.errno == errno.ENOKEY and has_crashed and failure.kind in (SECRET, MEMORY):
         return "sealed after a crash"
+    is_late_name = has_crashed and failure.is_deferred and failure.kind == NAME
+    if is_late_name and failure.errno in (errno.ENOENT, errno.EEXIST):
+        return "a name whose last change was lost with nowsync"
     if failure.errno != errno.EIO:
         return ""
     if kills and failure.kind in (NAME, APPEND):
