@@ -46,8 +46,8 @@ class Directories:
 
     def _keep(self, fh: int, directory: OpenFile | None) -> None:
         self._handles[fh] = directory
-        if directory is not None:
-            self._records[fh] = directory.describe()
+        if directory is not None and (description := directory.describe()) is not None:
+            self._records[fh] = description
 
     async def opendir(self, inode: int, caller: Caller | None = None) -> int:
         """Waits for a barrier, so that the listing shows every finished change. Returns a handle, never 0."""
@@ -66,7 +66,8 @@ class Directories:
         the kernel has opened the directory without OPENDIR.
         """
         tree, ino = self.inodes.locate(inode)
-        directory = self._handles.get(fh) or tree.open_directory(ino, self._records.get(fh))
+        inherited = (self._records[fh],) if fh in self._records else ()  # trees for 0.2.0 take no description
+        directory = self._handles.get(fh) or tree.open_directory(ino, *inherited)
         if fh:
             self._keep(fh, directory)
         return directory
