@@ -42,7 +42,7 @@ class KeptMount:
     """
 
     def __init__(self, directory: StateDirectory, description: Message) -> None:
-        self._directory = directory
+        self._directory, self._described_options = directory, description["options"]
         known = {field.name for field in fields(MountOptions)}  # another release may have more
         running = {name: value for name, value in json.loads(description["options"]).items() if name in known}
         self.options = MountOptions.from_json(json.dumps(running))
@@ -102,14 +102,17 @@ class KeptMount:
     def restart(self, options: MountOptions, plan: Plan) -> Message:
         """Replaces the daemon by that of `plan`, which has `options`, and returns the report of the new one.
 
-        Raises InvalidArgument for options that cannot change, and Unavailable if the restart fails.
+        Raises InvalidArgument for options that cannot change, Conflict if another restart has changed them
+        since this description, and Unavailable if the restart fails.
         """
         self._check(options)
         remount.change_flags(self.options, options)
-        answer = _ask(self._directory, {"do": "restart", "plan": plan})
+        answer = _ask(self._directory, {"do": "restart", "plan": plan, "replaces": self._described_options})
         if not answer.get("ready"):
             if answer:
                 remount.change_flags(options, self.options)
+            if answer.get("outdated"):
+                raise errors.Conflict(answer["error"])
             raise errors.Unavailable(
                 f"{answer.get('error', 'the keeper has ended')}; see {self._directory.log}"
             )
@@ -118,12 +121,20 @@ class KeptMount:
     def _check(self, options: MountOptions) -> None:
         running = self.options
         fixed = [name for name in remount.FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
-        if os.geteuid() or not self.is_mounted:  # mount(2) cannot be called for it
-            flags = "read_only", "dev", "suid", "exec", "atime"
-            fixed += [name for name in flags if getattr(options, name) != getattr(running, name)]
+        if "mountpoint" in fixed:
+            raise errors.InvalidArgument(
+                f"this node is mounted at {running.mountpoint}, not {options.mountpoint}"
+            )
+        new, old = options.fuse_options(), running.fuse_options()
+        flags = sorted(new - old or old - new)
+        if flags and not fixed and (os.geteuid() or not self.is_mounted):  # mount(2) cannot be called for it
+            raise errors.InvalidArgument(
+                f"only root can change {flags[0]}, and only where the mount is visible: unmount it, and "
+                "mount it again"
+            )
         if fixed:
             raise errors.InvalidArgument(
-                f"{fixed[0].replace('read_only', 'ro')} cannot be changed while {running.mountpoint} is "
+                f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
         for path in filter(None, (options.http_cert, options.http_key)):

@@ -209,6 +209,7 @@ def _rejoin(options: MountOptions) -> bool:
     if kept.is_same(options):
         readiness.print_warnings(report.get("warning", ""))
     else:
+        print("mount.aspen: it had other options, so its daemon is replaced once more", file=sys.stderr)
         _restart(kept, options)
     return True
 

@@ -10,9 +10,11 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount import plan
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.daemon.keeper_messages import Message
 from aspenfs.daemon.mount_options import MountOptions, changed_words, join_options, parse_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.host import installed
+from aspenfs.host.paths import StateDirectory
 
 
 @click.command(
@@ -41,12 +43,7 @@ def restart(settings: GlobalOptions, option_lists: tuple[str, ...], as_json: boo
     """
     directory = settings.directory
     with failures():
-        kept = KeptMount.require(directory)
-        options = kept.at_same_place(_changed(kept, option_lists))
-        try:
-            report = kept.restart(options, plan(options))
-        except errors.Unavailable as error:
-            raise Failure(str(error), name="Unavailable") from None
+        options, report = _restart(directory, option_lists)
     release, pid, warnings = (
         installed.release(),
         holder_pid(directory),
@@ -64,6 +61,22 @@ def restart(settings: GlobalOptions, option_lists: tuple[str, ...], as_json: boo
         click.echo(f"warning: {warning}", err=True)
     if option_lists and options.unit:
         click.echo(f"note: {options.unit} starts and reloads with the options in /etc/aspenfs", err=True)
+
+
+def _restart(directory: StateDirectory, option_lists: tuple[str, ...]) -> tuple[MountOptions, Message]:
+    """Returns the options and the report of the new daemon."""
+    while True:
+        kept = KeptMount.require(directory)
+        options = kept.at_same_place(_changed(kept, option_lists))
+        try:
+            return options, kept.restart(options, plan(options))
+        except errors.Conflict:
+            continue  # another restart came first, and its options stay too
+        except errors.Unavailable as error:
+            raise Failure(str(error), name="Unavailable") from None
+        except KeyboardInterrupt:
+            click.echo("\nthe restart goes on; `aspen status` waits for its end", err=True)
+            raise
 
 
 def _changed(kept: KeptMount, option_lists: tuple[str, ...]) -> MountOptions:

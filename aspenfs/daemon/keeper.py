@@ -209,6 +209,8 @@ class Keeper:
             return {"error": f"{error}; the mount goes on as it was before"}
         self._plan, self._failures, pause_s = plan, 0, time.monotonic() - begun_s
         self._wait(lambda: successor.report is not None or successor.is_gone)
+        if not (successor.is_ready or self._kept):
+            return {"error": "it was unmounted meanwhile"}
         if successor.report is None or not successor.is_ready:
             return {"error": f"the new daemon has taken over, and then ended: {successor.cause()}"}
         return {**successor.report, "pause_s": pause_s}
@@ -373,6 +375,9 @@ class Keeper:
     def _serve(self, client: socket.socket, request: Message) -> None:
         """Answers a request that needed a daemon that is ready."""
         with client:
+            if request.get("replaces", self._plan["options"]) != self._plan["options"]:
+                send(client, {"error": "another restart has changed the options meanwhile", "outdated": True})
+                return
             self._has_crashed = False
             self._requests.insert(0, (client, request))  # where `_give_up` finds it
             answer: Any = self._restart(request["plan"]) if "plan" in request else self._daemon.report

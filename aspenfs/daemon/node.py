@@ -73,6 +73,7 @@ from aspenfs.web.server import HttpServer
 
 log = logging.getLogger(__name__)
 
+_CATCH_UP_S: Final = 3.0  # for a majority after a handover; an election takes less
 GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is not garbage
 
 
@@ -223,7 +224,7 @@ class Node:
         status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
         status.series.append(trees.series)
         if takeover is not None:
-            status.figures.append(lambda: {"takeovers": takeover.generation})
+            status.figures.append(takeover.figures)
             status.warnings.append(takeover.warnings)
         store.replaced.extend((filesystem.replaced, volume.delegations.state_replaced))
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
@@ -247,13 +248,13 @@ class Node:
                 nursery.start_soon(self.chunks_control.run)
                 await self.cluster.start(nursery)
                 # The control socket opens before the mount, so that a join can show its progress. But a
-                # kernel that has cached names for long must learn of every change.
+                # successor must first follow changes for the kernel's caches, and find the other nodes.
                 control = self._control_server()
                 self.status.figures.append(control.figures)
                 serve_control = partial(
                     nursery.start, partial(control.serve, str(self.directory.control_socket))
                 )
-                if opens_early := not (self._is_kept and self.store.alone):
+                if opens_early := not self._is_kept or self.store.quarantine is not None:
                     await serve_control()
                 is_new = await self._ensure_formatted()
                 await self._decide_acl(is_new=is_new)
@@ -338,7 +339,10 @@ class Node:
         try:
             if self.takeover.follows_crash:
                 await self.store.txn([], [])  # a node's proposals are decided in their order
-            await self.store.barrier()
+                await self.store.barrier()
+            else:  # the state is as it was left, and calls wait for their own barriers
+                with trio.move_on_after(_CATCH_UP_S):
+                    await self.store.barrier()
         except TRANSIENT_ERRORS as error:
             log.warning("taking over without the other nodes: %s", error)
             return not self.takeover.follows_crash

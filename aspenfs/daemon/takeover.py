@@ -3,6 +3,7 @@
 import logging
 import os
 import socket
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -13,11 +14,13 @@ from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
 from aspenfs.daemon.readiness import ReadinessReport
 from aspenfs.fuse import slots, tap
+from aspenfs.host.display import utc
 from aspenfs.host.paths import StateDirectory
 from aspenfs.vfs.ledger import FORMAT
 
 log = logging.getLogger(__name__)
 
+_CRASH_WARNING_NS: Final = 3600 * 10**9
 _EXIT_SYSTEM: Final = 2  # of mount(8)
 _NO_MEMORY: Final = (
     "the memory that outlives the daemon cannot be made: {}; it is sparse, but counts as 25 GiB for "
@@ -69,6 +72,8 @@ class Takeover:
     def begin_serving(self) -> None:
         """Records that this daemon is about to answer requests."""
         self.facts.update({"generation": self.generation, "handed over": False})
+        if self.follows_crash:
+            self.facts.update({"crashes": self.facts.get("crashes", 0) + 1, "crashed at": time.time_ns()})
 
     def handed_over(self) -> None:
         """Records that this daemon has left everything in order."""
@@ -132,8 +137,17 @@ class Takeover:
             if message["do"] == "hand over":
                 hand_over()
 
+    # --- status ---
+
+    def figures(self) -> dict[str, int]:
+        return {"takeovers": self.generation, "crashes": self.facts.get("crashes", 0)}
+
     def warnings(self) -> list[ClusterProblem]:
-        return [_KEEPER_GONE] if self.is_keeper_gone else []
+        found = [_KEEPER_GONE] if self.is_keeper_gone else []
+        if time.time_ns() - (crashed_ns := self.facts.get("crashed at", 0)) < _CRASH_WARNING_NS:
+            cause = f"the daemon crashed or was killed, and a successor took over at {utc(crashed_ns)}"
+            found.append(ClusterProblem(cause, "daemon.log has the cause; this warning ends after an hour"))
+        return found
 
 
 def _write_pid(path: Path, pid: int) -> None:

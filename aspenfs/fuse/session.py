@@ -1,5 +1,6 @@
 """One FUSE session: mounting, serving, and ending without leaving a dead mountpoint behind."""
 
+import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -169,6 +170,10 @@ async def _announce(mountpoint: str, ready: Callable[[], None]) -> None:
     `ready`.
     """
     await trio.to_thread.run_sync(os.statvfs, mountpoint, abandon_on_cancel=True)
+    # Until its first GETATTR the root has mode 0, and the kernel discards a reply that an invalidation has
+    # overtaken, as that of a takeover does.
+    with contextlib.suppress(OSError):
+        await trio.to_thread.run_sync(os.stat, mountpoint, abandon_on_cancel=True)
     if os.geteuid() == 0:
         try:
             await trio.to_thread.run_sync(

@@ -545,7 +545,7 @@ class FileSystem:
             if isinstance(target, LostFile):
                 records[fh] = inode, direct_io, None
         if is_behind:
-            self.inodes.doubtful.update(self.inodes.open_counts)
+            self.inodes.doubtful.update(one.inode for one in self.handles.values() if one.tree.shows_store)
         self.paths.take_over()
 
     def invalidate_inherited(self) -> None:

@@ -191,6 +191,14 @@ def test_no_call_of_busy_programs_fails_at_a_restart(kept: Mount, here: Path) ->
     assert "log_level=debug" in (kept.state / "mount.json").read_text()
 
 
+def test_two_restarts_at_once_keep_the_options_of_both(kept: Mount, here: Path) -> None:
+    changes = {"spin_us=7", "attr_timeout=900"}
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda option: kept.aspen("restart", "-o", option), changes))
+    kept.await_successor()
+    assert changes <= set(json.loads((kept.state / "mount.json").read_text())["options"])
+
+
 def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path) -> None:
     with ThreadPoolExecutor() as pool:
         arm(kept, "lookup wait")
@@ -285,6 +293,7 @@ def test_a_command_waits_for_the_successor_and_the_state_is_sound(kept: Mount, h
     assert wait_for(lambda: not alive(kept.pid), 10)
     kept.aspen("check")
     kept.await_successor()
+    assert b"the daemon crashed or was killed" in kept.aspen("status")
 
 
 def test_sigterm_to_a_successor_unmounts_and_ends_the_keeper(kept: Mount) -> None:
@@ -316,6 +325,12 @@ def test_without_a_successor_calls_end_with_enotconn(fault: str, cause: str) -> 
         assert cause in run(mount, str(BIN / "aspen"), "status").stdout
         (mount.base / "fault").unlink(missing_ok=True)
         (mount.start().mountpoint / "files/new").mkdir()
+
+
+def test_another_user_may_enter_an_unused_mount_during_the_pause() -> None:
+    with started() as mount:
+        os.kill(mount.pid, signal.SIGKILL)
+        subprocess.run(["ls", mount.mountpoint / "files"], user=65534, check=True, timeout=30)
 
 
 def test_umount_during_the_pause_frees_the_state() -> None:

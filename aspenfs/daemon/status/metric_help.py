@@ -10,6 +10,7 @@ HELP: Final = {
     "disk_bytes": "Size of the file system that holds the state directory.",
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
     "peak_memory_bytes": "Largest resident memory of the daemon since its start.",
+    "crashes": "Takeovers of this mount that followed a crash or a kill of the daemon.",
     "takeovers": "Times that a successor has taken this mount over, after a restart or a crash.",
     # --- log and state ---
     "newest_revision": "Newest revision on this node, committed or not.",

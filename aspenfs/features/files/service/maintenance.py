@@ -28,6 +28,7 @@ ATIMES_S: Final = 2.0
 TIDY_S: Final = 10.0  # locks of nodes that are gone
 CARE_S: Final = 5.0  # expired items of the trash, abandoned walks of quotas
 BEGIN_MAX_S: Final = 10.0  # that a mount waits for its session before it serves
+_BEGIN_INHERITED_S: Final = 1.0  # that a successor waits to renew one; `run` goes on with that
 BEGIN_AGAIN_S: Final = 0.1
 STEP_MAX_S: Final = 5.0  # for each step of the end
 
@@ -38,12 +39,13 @@ async def begin(resources: Resources, tree: FilesTree) -> None:
     """
     forced = partial(log.info, "node=%d did not answer a recall: its delegations are revoked")
     tree.volume.delegations.recalls.on_force.append(forced)
-    with trio.move_on_after(BEGIN_MAX_S) as waiting:
+    is_inherited = bool(tree.orphans.session.created)
+    with trio.move_on_after(_BEGIN_INHERITED_S if is_inherited else BEGIN_MAX_S) as waiting:
         try:
             await _begin_session(resources, tree)
         except TRANSIENT_ERRORS as error:
             log.warning("served without a session yet: %s", error)
-    if waiting.cancelled_caught:
+    if waiting.cancelled_caught and not is_inherited:
         log.warning("served without a session yet: no answer within %g s", BEGIN_MAX_S)
     log.info("left by the last mount: orphans=%d", tree.orphans.recover())
 
