@@ -462,6 +462,8 @@ def _receive_exactly(connection: socket.socket, size: int) -> bytes:
 
 def is_listening(keeper_socket: Path) -> bool:
     """Whether a keeper runs behind its socket."""
+    if not os.path.exists(keeper_socket):
+        return False
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as probe:
         return not probe.connect_ex(str(keeper_socket))
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs.fuse import tap
+from aspenfs.host import linux
 from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
 
 log = logging.getLogger(__name__)
@@ -50,7 +51,7 @@ def create() -> tuple[int, int]:
     with contextlib.suppress(OSError, ValueError):
         pages = max(pages, int(_PAGES_LIMIT.read_text(encoding="ascii")))
     slot_bytes = (pages + 2) * mmap.PAGESIZE
-    slots, ledger = os.memfd_create("aspenfs-slots"), os.memfd_create("aspenfs-ledger")
+    slots, ledger = linux.memfd_create("aspenfs-slots"), linux.memfd_create("aspenfs-ledger")
     os.ftruncate(slots, _FIRST_AT + SLOTS_MAX * slot_bytes)
     os.pwrite(slots, _SHARED.pack(0, slot_bytes, 0), 0)
     os.ftruncate(ledger, WORDS_BYTES + 2 * _LEDGER_HALF_BYTES)

@@ -60,8 +60,8 @@ class RootTree(Tree):
 class _TreeMount(Mount):
     """The `Mount` given to one tree. `base` holds the upper bits of that tree's inode numbers."""
 
-    def __init__(self, inodes: "MountInodes") -> None:
-        self._inodes, self._coherence, self.base = inodes, inodes.coherence, 0
+    def __init__(self, inodes: "MountInodes", base: int) -> None:
+        self._inodes, self._coherence, self.base = inodes, inodes.coherence, base
         self.owners_shown = inodes.owners_shown
 
     @property
@@ -148,7 +148,7 @@ class MountInodes:
         """Builds a tree and lists it in the root directory. It gets the range of inode numbers that it had
         under the previous daemon if it keeps its numbers, and otherwise the next range.
         """
-        mount = _TreeMount(self)
+        mount = _TreeMount(self, len(self._by_number) << INO_BITS)
         tree = make(mount)
         number = self._tree_numbers.get(tree.name)
         if number is not None and tree.keeps_numbers:
