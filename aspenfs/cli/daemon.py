@@ -2,12 +2,14 @@
 line.
 """
 
+import gc
 import sys
 
 from aspenfs.host import installation_guard
 
 if __name__ == "__main__":
     installation_guard.pin()  # before the imports, during which an installer may be at work too
+    gc.disable()  # until they are done
 
 from aspenfs.daemon.process import main
 

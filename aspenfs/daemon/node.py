@@ -64,6 +64,7 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import TRANSIENT_ERRORS
 from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.limits import START_CHECK_S
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -73,6 +74,7 @@ from aspenfs.web.server import HttpServer
 
 log = logging.getLogger(__name__)
 
+_CHECK_INHERITED_S: Final = 0.05  # of the pause, to verify a state that was in use a moment ago
 _CATCH_UP_S: Final = 3.0  # for a majority after a handover; an election takes less
 GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is not garbage
 
@@ -110,6 +112,7 @@ class Node:
             reserve=DiskReserve(directory.path),
             incarnation=incarnation.number,
             salvages=True,
+            check_s=_CHECK_INHERITED_S if takeover is not None and takeover.is_successor else START_CHECK_S,
             schema=SCHEMA,
             essential=[*ESSENTIAL, *(prefix for record in records() for prefix in record.essential())],
         )

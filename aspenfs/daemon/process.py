@@ -5,6 +5,7 @@ It gets the options in ASPEN_MOUNT_OPTIONS, and reports to its keeper or else to
 Under systemd it runs in the foreground. The node itself is built in `node.py`.
 """
 
+import gc
 import logging
 import os
 from collections.abc import Callable
@@ -31,6 +32,7 @@ from aspenfs.daemon.readiness import (
 )
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.daemon.takeover import NotBegun, Takeover
+from aspenfs.daemon.trees import load_features
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, state_directory
 
@@ -53,6 +55,9 @@ def main() -> int:
     directory = state_directory(os.environ, os.geteuid(), options.state_dir)
     channel: int | None = ready_fd(os.environ)
     logs.begin(directory.log, options.log_level, foreground=options.foreground)
+    load_features()
+    gc.freeze()  # the modules are no garbage
+    gc.enable()
     try:
         takeover = Takeover() if CHANNEL_VARIABLE in os.environ else None
     except NotBegun:

@@ -2,6 +2,7 @@
 particular feature.
 """
 
+import importlib
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -25,6 +26,20 @@ if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
 log = logging.getLogger(__name__)
+
+
+def load_features() -> None:
+    """Imports the features' trees and control methods, which are most of what `Trees` would import. A
+    successor does so while its predecessor still serves.
+    """
+    for record in records():
+        for part in ("tree.tree", "service.rpc"):
+            name = f"aspenfs.features.{record.name}.{part}"
+            try:
+                importlib.import_module(name)
+            except ModuleNotFoundError as error:
+                if not name.startswith(error.name or "?"):  # else the feature has no such part
+                    raise
 
 
 class Trees:

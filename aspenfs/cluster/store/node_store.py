@@ -43,7 +43,7 @@ from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.kv.store import Observer
 from aspenfs.kv.types import Record
 from aspenfs.kv.watch import Watcher
-from aspenfs.limits import PROPOSAL_TIMEOUT_MS, TICK_MS, WAL_SEGMENT_BYTES
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS, START_CHECK_S, TICK_MS, WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Disk, Entropy
 
 logger = logging.getLogger(__name__)
@@ -137,6 +137,7 @@ class NodeStore:
         incarnation: int = 1,
         pre_sync_due: Callable[[], bool] | None = None,
         salvages: bool = False,
+        check_s: float = START_CHECK_S,
         schema: RowSchema = PLAIN_ROWS,
         essential: Sequence[bytes] = (),
     ) -> "NodeStore":
@@ -155,6 +156,7 @@ class NodeStore:
           essential       prefixes of the keys that may be written on a full disk
           incarnation     greater with each start
           salvages        a cluster member whose state is structurally damaged starts in quarantine
+          check_s         to verify the state before it is opened; a larger one is verified in the background
         """
         storage = open_storage(
             Path(state_directory),
@@ -166,6 +168,7 @@ class NodeStore:
             map_bytes=map_bytes,
             free_bytes=free_bytes,
             salvages=salvages,
+            check_s=check_s,
         )
         applied = storage.state.applied_index
         try:

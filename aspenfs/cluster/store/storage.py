@@ -22,6 +22,7 @@ from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.state_swap import STATE_DIRECTORY, WAL_DIRECTORY
+from aspenfs.limits import START_CHECK_S
 from aspenfs.seams import Disk, Entropy
 
 logger = logging.getLogger(__name__)
@@ -53,6 +54,7 @@ def open_storage(
     map_bytes: int,
     free_bytes: Callable[[], int] | None,
     salvages: bool,
+    check_s: float = START_CHECK_S,
 ) -> NodeStorage:
     """Opens the log and the state database of a node. Blocks. `NodeStore.open` describes arguments and
     errors.
@@ -76,7 +78,7 @@ def open_storage(
         if not wal.last_index:
             salvage.discard_if_unfinished(directory)
         try:
-            summary = scrubber.before_start(directory / STATE_DIRECTORY)
+            summary = scrubber.before_start(directory / STATE_DIRECTORY, check_s)
         except Corrupt as error:
             if not salvages:
                 raise
