@@ -59,7 +59,8 @@ def root_key(mount, share):
     return AESGCM(bytes.fromhex(share)).decrypt(nonce, sealed, b"aspenfs secrets root key 1")
 
 
-def kept_by(keeper, needles):
+def kept_by(mount, keeper, needles):
+    os.statvfs(mount.mountpoint)  # a slot is wiped after its reply, and before the next request is read
     found = {}
     for path, target in descriptors_of(keeper).items():
         if memfd := re.match(r"/memfd:aspenfs-(\w+)", target):
@@ -99,7 +100,7 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         for descriptor in lost:
             os.write(descriptor, value[:-1] + b"-" + value)
         held, number = descriptors_of(keeper), secret.stat().st_ino
-        assert kept_by(keeper, needles) == clean
+        assert kept_by(mount, keeper, needles) == clean
 
         # The first successor gets the key, and fails. The second one must find it too.
         with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -111,7 +112,7 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         for descriptor in lost:
             assert errno_of(os.write, descriptor, b"more") == errno_of(os.close, descriptor) == errno.EIO
         assert "has not stored yet is lost" in mount.new_log()
-        assert kept_by(keeper, needles) == clean
+        assert kept_by(mount, keeper, needles) == clean
         assert len(descriptors_of(keeper)) == len(held)  # the socket with the key is closed
         assert key not in memory_of(mount.pid)
         needles.add("directory", mount.base.name)
@@ -125,7 +126,7 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         assert os.readlink(f"/proc/{shell.pid}/cwd") == str(secret.parent)  # not "(deleted)"
         (secrets / "sys/unseal").write_text(share)
         assert (bound.read_bytes(), os.pread(reader, 1 << 20, 32)) == (value, value * 299)
-        assert kept_by(keeper, needles) == clean
+        assert kept_by(mount, keeper, needles) == clean
     trail = (mount.state / "audit/0000000000000001.jsonl").read_text()
     assert re.findall(r'"sys/(\w+over)"', trail) == ["handover", "takeover", "takeover"]
     assert needles.names_in(state_of(mount)) == {"name", "directory"}
