@@ -77,7 +77,7 @@ class FileSystem:
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
-        self.next_handle = 1
+        self.next_handle, self._ledger = 1, ledger
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
         self._origins: list[object] = []
         for make in makers:
@@ -401,8 +401,8 @@ class FileSystem:
         self.next_handle = fh + 1
         self.handles[fh] = Handle(tree, inode, target)
         self.inodes.opened(inode)
-        if self.inodes.ledger is not None:
-            self.inodes.handle_records[fh] = inode, target.direct_io, target.describe()
+        if self._ledger is not None:
+            self._ledger.opened(fh, (inode, target.direct_io, target.describe()))
         return fh, target, keeps
 
     async def create(
@@ -460,7 +460,8 @@ class FileSystem:
         handle = self.handles.pop(fh, None)
         if handle is None:
             return
-        self.inodes.handle_records.pop(fh, None)
+        if self._ledger is not None:
+            self._ledger.released(fh)
         self.inodes.released(handle.inode)
         tree, ino = self.inodes.locate(handle.inode)
         tree.release_locks(ino, handle=fh)  # first: the next request must find the locks free

@@ -17,12 +17,14 @@ import msgpack
 FORMAT: Final = 1  # of the ledger with all its tables, the slots, and the keeper's messages
 HANDLES: Final = "handles"  # the table of open files, whose new keys count only with their reply
 WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
-GROWTH_BYTES_MIN: Final = 1 << 20  # between two compactions; a successor reads that in 50 ms
+GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
+_WARM_BYTES: Final = 1 << 20  # of each half stay in memory, which saves page faults
 
 # The words. `fuse/tap.c` writes the last three: the log's end at the last reply that was sent, and at the one
 # that is being sent, and the request which that one answers.
 _END, _REPLIED, _REPLYING, _REQUEST = range(4)
 _LOOKUP, _FORGET, _PUT, _DELETE, _ALL_COUNTS, _ALL_ITEMS = range(6)
+_put, _pop = dict.__setitem__, dict.pop
 
 
 class Tables(Protocol):
@@ -104,6 +106,7 @@ class Ledger:
         self.known: dict[int, int] = {}
         self._tables: dict[str, _Table] = {}
         self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
+        self._handles = self.table(HANDLES)
         self.compact()  # without the records that `_read` has dropped
 
     def table(self, name: str, decode: Callable[[Any], Any] | None = None) -> dict[Any, Any]:
@@ -120,6 +123,17 @@ class Ledger:
 
     def forgot(self, inode: int, count: int) -> None:
         self._append((_FORGET, inode, count))
+
+    # The same as for any table, with fewer calls: every open and close passes here.
+
+    def opened(self, handle: int, record: Any) -> None:
+        """Puts a new item into the table HANDLES."""
+        _put(self._handles, handle, record)
+        self._append((_PUT, HANDLES, handle, record))
+
+    def released(self, handle: int) -> None:
+        _pop(self._handles, handle, None)
+        self._append((_DELETE, HANDLES, handle))
 
     def _append(self, record: tuple[Any, ...]) -> None:
         data, start = self._pack(record), self._end
@@ -141,7 +155,8 @@ class Ledger:
         self._memory[start:end] = data
         words[_END] = end  # the marks now point outside the log, which `_read` takes for its end
         words[_REPLIED] = words[_REPLYING] = end
-        self._discard(old, self._end - old)
+        if self._end > old + _WARM_BYTES:
+            self._discard(old + _WARM_BYTES, self._end - old - _WARM_BYTES)
         self._end, self._limit = end, end + max(GROWTH_BYTES_MIN, len(data))
 
     def _start(self) -> int:
