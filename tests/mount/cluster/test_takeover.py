@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
+from tests.mount.mounting import read_pid, wait_for
 
 SMALL_LOG = True
 
@@ -80,3 +80,24 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
         )
         node.restart()
         os.fsync(lost.fileno())  # each loss is reported once
+
+
+def test_a_lock_that_is_lost_in_a_long_pause_is_reported(cluster: Cluster) -> None:
+    node = next(each for each in cluster if each is not cluster.wait_leader())
+    other = next(each for each in cluster if each is not node)
+    keeper = read_pid(node.state / "keeper.pid")
+    with (node.mountpoint / "files/lock").open("wb", buffering=0) as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        os.fsync(held.fileno())
+        os.kill(keeper, signal.SIGSTOP)
+        try:
+            os.kill(node.pid, signal.SIGKILL)
+            with (other.mountpoint / "files/lock").open("wb") as taken:
+                fcntl.flock(taken, fcntl.LOCK_EX)  # when the session has ended
+                taken.write(b"of the next holder")
+        finally:
+            os.kill(keeper, signal.SIGCONT)
+        node.await_successor()
+        with pytest.raises(OSError, match="Input/output"):
+            held.write(b"too late")
+    assert other.sh("cat files/lock") == "of the next holder"
