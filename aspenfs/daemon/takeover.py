@@ -80,7 +80,7 @@ class Takeover:
         self.facts["handed over"] = True
         self.ledger.compact()
 
-    # --- `features.resources.Successor` ---
+    # --- `features.resources.Succession` ---
 
     def leave(self, name: str, descriptor: int) -> None:
         send(self._channel, {"is": "leaving"}, {name: descriptor})
