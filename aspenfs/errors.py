@@ -20,6 +20,7 @@ and answered with EIO.
     ├── WouldBlock          EAGAIN        ├── WouldDeadlock     EDEADLK
     ├── NoLocks             ENOLCK        ├── LockLost          EIO
     ├── Sealed              ENOKEY        ├── QuotaExceeded     EDQUOT
+    ├── TooManyFiles        ENFILE
     ├── StoreError
     │   ├── Conflict        EAGAIN        ├── Compacted         ESTALE
     │   ├── FutureRevision  EINVAL        ├── LeaseNotFound     ENOENT
@@ -144,6 +145,10 @@ class ArgumentTooLong(AspenError):
 
 class QuotaExceeded(AspenError):
     errno = _errno.EDQUOT
+
+
+class TooManyFiles(AspenError):
+    errno = _errno.ENFILE
 
 
 class NoSpace(AspenError):

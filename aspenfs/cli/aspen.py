@@ -22,6 +22,7 @@ _TIMEOUT_SECONDS_MAX = 2_000_000  # poll(2) counts milliseconds in 31 bits
 
 # name -> (module, attribute, what `aspen --help` says). Commands of a feature are in its record.
 COMMANDS: dict[str, tuple[str, str, str]] = {
+    "attach": ("aspenfs.cli.attach", "attach", "Mount an export on this host, as a client."),
     "backup": ("aspenfs.cli.backup", "backup", "Write the whole cluster into a file; verify one."),
     "ca": ("aspenfs.cli.ca", "ca", "The cluster's certificate authority: rotate."),
     "check": ("aspenfs.cli.check", "check", "Verify every row and every byte; repair offline."),

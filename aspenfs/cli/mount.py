@@ -29,15 +29,18 @@ from aspenfs.daemon import last_mount, logs, readiness
 from aspenfs.daemon.keeper_messages import PLAN_VARIABLE, Plan
 from aspenfs.daemon.mount_options import (
     MountOptions,
+    given_options,
+    is_client,
     parse_mount,
     remembered_text,
     state_directory_from_options,
 )
 from aspenfs.daemon.state_lock import ENDING_S, StateLock, holder_pid, is_dying
+from aspenfs.features.exports.service import credentials_file
 from aspenfs.fuse import mounts
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.paths import StateDirectory, runtime_path
 
 FILE_SYSTEM_TYPE = "fuse.aspen"
 FUSE_DEVICE = "/dev/fuse"
@@ -109,7 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser = _ArgumentParser(
         prog="mount.aspen",
-        description="Mounts an aspenfs cluster, as one of its members, and returns when the mount answers.",
+        description="Mounts an aspenfs cluster, as a member or a client, and returns when the mount answers.",
         epilog="The options, and lines for fstab(5): man mount.aspen "
         "(from the Debian package or `aspen install-system`). "
         "Undone by: umount DIR.",
@@ -218,16 +221,20 @@ def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions
     """Returns the command line's options merged over those that the node remembers. Raises InvalidArgument or
     Refused.
     """
-    directory = state_directory_from_options(arguments.options, os.environ, os.geteuid())
     name, colon, subtree = arguments.spec.partition(":")
-    if name == OWN_CLUSTER:
-        home = _read_identity(directory)
-        name = home.name if home is not None else NAME_DEFAULT
-    try:
-        last = last_mount.read(directory)
-    except errors.Corrupt as error:
-        readiness.print_warnings(str(error))
-        last = None
+    last = None
+    if is_client(arguments.options):
+        path = given_options(arguments.options, sloppy=arguments.sloppy)["client"]
+        name = credentials_file.read(Path(path)).cluster if name == OWN_CLUSTER else name
+    else:
+        directory = state_directory_from_options(arguments.options, os.environ, os.geteuid())
+        if name == OWN_CLUSTER:
+            home = _read_identity(directory)
+            name = home.name if home is not None else NAME_DEFAULT
+        try:
+            last = last_mount.read(directory)
+        except errors.Corrupt as error:
+            readiness.print_warnings(str(error))
     options = parse_mount(
         name + colon + subtree,
         os.path.abspath(arguments.mountpoint),
@@ -504,6 +511,8 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
     cluster. Raises Refused.
     """
     directory = StateDirectory(Path(options.state_dir))
+    if options.client is not None:
+        return _prepare_client(options, Path(options.client), directory)
     path = Path(os.path.realpath(directory.path))
     if options.create:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -532,6 +541,31 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
             f"{directory.path}: holds the cluster {home.name!r}, not {options.name!r}; "
             "mount that name, or name another place with -o state_dir=",
         )
+    return directory
+
+
+def _prepare_client(options: MountOptions, file: Path, directory: StateDirectory) -> StateDirectory:
+    """Checks a client's credentials, and makes the directory for its sockets and its log. Raises Refused."""
+    if Path(os.path.realpath(file)).is_relative_to(options.mountpoint):
+        raise Refused(ExitCode.USAGE, f"{file}: the credentials would be hidden under the mount itself")
+    try:
+        cluster = credentials_file.read(file).cluster
+    except errors.InvalidArgument as error:
+        raise Refused(ExitCode.MOUNT_FAILED, str(error)) from None
+    if cluster != options.name:
+        raise Refused(ExitCode.MOUNT_FAILED, f"{file}: is for the cluster {cluster!r}, not {options.name!r}")
+    if file.stat().st_mode & stat.S_IROTH:
+        readiness.print_warnings(f"every user of this host can read the token in {file}: chmod 600 {file}")
+    shared = runtime_path(os.geteuid())
+    for path in (shared, directory.path) if directory.path.parent == shared else (directory.path,):
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if path == shared and (path.is_symlink() or path.stat().st_uid != os.geteuid()):
+            raise Refused(
+                ExitCode.SYSTEM, f"{path}: belongs to somebody else; name a directory with -o state_dir="
+            )
+        _check_private(StateDirectory(path), path)
+    if _read_identity(directory) is not None:
+        raise Refused(ExitCode.USAGE, f"{directory.path}: holds a member; a client needs no state_dir=")
     return directory
 
 

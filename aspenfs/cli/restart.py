@@ -29,19 +29,28 @@ With --json: {{"mountpoint", "release", "pid", "pause_s", "warnings"}}
 
 {EXIT_CODES_HELP}"""
 )
+@click.argument("mountpoint", required=False)
 @click.option(
     "-o", "option_lists", metavar="OPTIONS", multiple=True, help="Mount options to change; the others stay."
 )
 @json_option
 @click.pass_obj
-def restart(settings: GlobalOptions, option_lists: tuple[str, ...], as_json: bool) -> None:
+def restart(
+    settings: GlobalOptions, mountpoint: str | None, option_lists: tuple[str, ...], as_json: bool
+) -> None:
     """Replace the daemon by the one that is installed now, without unmounting.
 
     Programs wait for a moment, and keep their open files, locks and working directories. Open secrets stay
     open. Connections to the control socket and to HTTP end. If the new daemon cannot start, the mount goes on
     as it was.
+
+    MOUNTPOINT chooses a client. Without it, a host that is no member restarts all its clients.
     """
-    directory = settings.directory
+    for one in settings.mounts(mountpoint):
+        _restart_and_report(one.directory, option_lists, as_json)
+
+
+def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...], as_json: bool) -> None:
     with failures():
         options, report = _restart(directory, option_lists)
     release, pid, warnings = (

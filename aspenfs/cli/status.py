@@ -24,6 +24,7 @@ from aspenfs.console.output import (
     EXIT_UNREACHABLE,
     failures,
     flush,
+    format_duration,
     format_size,
     print_json,
 )
@@ -40,7 +41,7 @@ _PATHS_SHOWN: Final = 3  # of each loss, on the first screen
 _HEAD: Final = ("NAME", "ROLE", "STATE", "LAG", "RELEASE", "ADDRESS")
 # On the first screen already, or meant for programs.
 _NOT_SHOWN: Final = ("health", "problems", "metrics", "losses", "figures", "members", "events", "upgrade",
-                     "chunks", "warnings")  # fmt: skip
+                     "chunks", "warnings", "client")  # fmt: skip
 _NAMES: Final = {"state": "own state"}  # "ok" also while the cluster has no quorum
 
 
@@ -63,14 +64,24 @@ changes neither the verdict nor the exit code.
 Here 1 means: it runs, and there is a problem.
 """
 )
+@click.argument("mountpoint", required=False)
 @click.option("-v", "--verbose", is_flag=True, help="Everything that the node tells, with all figures.")
 @json_option
 @click.pass_context
-def status(context: click.Context, verbose: bool, as_json: bool) -> None:
-    """Is it healthy, and if not, what to do."""
-    settings: GlobalOptions = context.obj
-    directory = settings.directory
+def status(context: click.Context, mountpoint: str | None, verbose: bool, as_json: bool) -> None:
+    """Is it healthy, and if not, what to do.
+
+    MOUNTPOINT chooses a client. Without it, a host that is no member shows all its clients.
+    """
     is_chosen = context.find_root().get_parameter_source("timeout_s") is not ParameterSource.DEFAULT
+    codes = [_report(one, is_chosen, verbose, as_json) for one in context.obj.mounts(mountpoint)]
+    if max(codes):
+        sys.exit(max(codes))
+
+
+def _report(settings: GlobalOptions, is_chosen: bool, verbose: bool, as_json: bool) -> int:
+    """Prints the status of one mount, and returns the exit code. `is_chosen`: --timeout is given."""
+    directory = settings.directory
     daemon: Mapping[str, Any] | None = None
     with failures():
         try:
@@ -104,12 +115,12 @@ def status(context: click.Context, verbose: bool, as_json: bool) -> None:
             _print_losses(daemon.get("losses", ()), verbose)
             if verbose:
                 print_details(daemon)
-                print_members(daemon.get("members", ()), indent="  ")
+                if "client" not in daemon:
+                    print_members(daemon.get("members", ()), indent="  ")
             else:
                 _print_members(daemon.get("members", ()), serving)
     flush()
-    if problems:
-        sys.exit(EXIT_REFUSED if daemon is not None else EXIT_UNREACHABLE)
+    return 0 if not problems else EXIT_REFUSED if daemon is not None else EXIT_UNREACHABLE
 
 
 def _listed(daemon: Mapping[str, Any], field: str) -> list[ClusterProblem]:
@@ -142,7 +153,8 @@ def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Clus
             case mounts.MountState.SERVED:
                 pass
     disk = os.statvfs(directory.path)
-    if disk.f_bavail < disk.f_blocks * _FREE_SHARE_MIN and daemon.get("state") != "full":
+    is_low = disk.f_bavail < disk.f_blocks * _FREE_SHARE_MIN
+    if is_low and daemon.get("state") != "full" and "client" not in daemon:
         problems.append(
             ClusterProblem(
                 f"the disk of {directory.path} is nearly full: "
@@ -179,9 +191,15 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     words = [f"{daemon.get('name', 'a node')} at {daemon.get('mountpoint') or '-'}"]
     if own is not None:
         words.append(f"this node is {own['name']}")
+    if client := daemon.get("client"):
+        words.append(f"this host is the client {client['name']}")
     if serving:
         words.append(f"release {serving}")
     click.echo(f"  {', '.join(words)}")
+    if client:
+        _print_client(client)
+    if count := daemon.get("figures", {}).get("clients_connected"):
+        click.echo(f"  clients: {count} connected to this node; aspen client list shows all")
     if chunks := daemon.get("chunks"):
         is_borrowed = any(store["is_target"] and store["read_only"] for store in chunks["stores"])
         mode = "only read: see aspen chunks status" if is_borrowed else f"upload={chunks['upload']}"
@@ -199,6 +217,16 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
         click.echo(
             f"  to upgrade: {', '.join(upgrade['members'])}; until then {'; '.join(upgrade['until_then'])}"
         )
+
+
+def _print_client(client: Mapping[str, Any]) -> None:
+    export, time = client["export"], format_duration(client["seconds"])
+    paths = " ".join(one["path"] + (":ro" if one["read_only"] else "") for one in export["paths"])
+    click.echo(f"  export {export['name']}: {paths}; it acts as {export['uid']}:{export['gid']}")
+    if client["connected"]:
+        click.echo(f"  connected to {client['member']} at {client['address']} for {time}")
+    else:
+        click.echo(f"  not connected for {time}")
 
 
 def _print_losses(losses: Sequence[Mapping[str, Any]], verbose: bool) -> None:

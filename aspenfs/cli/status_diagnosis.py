@@ -18,7 +18,7 @@ from aspenfs.daemon import last_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
 from aspenfs.host import identity
-from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
+from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, runtime_path
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
@@ -34,6 +34,16 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     """
     path = directory.path
     cluster = identity.read(path)
+    if cluster is None and path.parent == runtime_path(os.geteuid()):
+        if is_locked(directory):
+            return _diagnose_unresponsive(directory, holder_pid(directory))
+        words = _last_error(directory.log)
+        cause = "no daemon runs for this client" + (
+            f": the last one ended with an error: {words}" if words else ""
+        )
+        return ClusterProblem(
+            cause, f"mount it again, by fstab or `aspen attach`; its log is {directory.log}"
+        )
     if cluster is None:
         missing = f"{path} holds no cluster" if path.exists() else f"{path} does not exist"
         return _diagnose_other_node(missing) or ClusterProblem(f"no node here yet: {missing}", _MAKE)

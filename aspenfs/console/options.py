@@ -13,8 +13,14 @@ import click
 from click.core import ParameterSource
 
 from aspenfs.console.client import ControlClient
-from aspenfs.console.output import failures
-from aspenfs.host.paths import StateDirectory, state_directory
+from aspenfs.console.output import Failure, failures
+from aspenfs.host.paths import (
+    STATE_DIR_VARIABLE,
+    StateDirectory,
+    client_directories,
+    client_directory,
+    state_directory,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -56,6 +62,24 @@ class GlobalOptions:
     def directory(self) -> StateDirectory:
         with failures():
             return state_directory(os.environ, os.geteuid(), self._state_dir)
+
+    def mounts(self, mountpoint: str | None = None) -> "list[GlobalOptions]":
+        """Returns the options for the client at `mountpoint`. Without one it returns those for the node, or
+        on a host that is no member, for each of this user's clients.
+        """
+        found: list[StateDirectory] = []
+        if mountpoint is not None:
+            found = [client_directory(os.geteuid(), mountpoint)]
+            if not found[0].path.is_dir():
+                raise Failure(
+                    f"you have mounted no client at {mountpoint}",
+                    advice="leave the path out for a member; a mount with state_dir= needs --state-dir",
+                )
+        elif self._state_dir is None and not os.environ.get(STATE_DIR_VARIABLE):
+            found = client_directories(os.geteuid())
+            if found and self.directory.lock.exists():
+                found = []
+        return [GlobalOptions(str(directory.path), self.timeout_s) for directory in found] or [self]
 
     def client(self, **options: Any) -> ControlClient:
         return ControlClient(str(self.directory.control_socket), **{"timeout_s": self.timeout_s, **options})

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self, get_args
 
 from aspenfs import errors
-from aspenfs.host.paths import StateDirectory, state_directory
+from aspenfs.host.paths import StateDirectory, client_directory, state_directory
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 
 Atime = Literal["relatime", "noatime"]
@@ -35,6 +35,7 @@ TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
 PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
 REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes")
+_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
 HOOKS_FILE = "/etc/aspenfs/hooks.toml"
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
@@ -50,6 +51,7 @@ class MountOptions:
     mountpoint: str  # absolute
     state_dir: str  # absolute
     allow_other: bool  # users other than the one who mounts may enter
+    client: str | None = None  # the file with the credentials of a client mount; None: this host is a member
     create: bool = False  # a state directory that holds no cluster gets a new one of one node
     foreground: bool = False
     read_only: bool = False
@@ -89,6 +91,12 @@ class MountOptions:
     def nowsync(self) -> bool:
         """Whether `nowsync` is in effect: `sync` overrides it."""
         return not (self.wsync or self.sync)
+
+    @property
+    def overrides(self) -> dict[str, Any]:
+        """The fields of `fuse.operations.AttributeOverrides`."""
+        names = "uid", "gid", "attr_timeout_s", "entry_timeout_s", "sync"
+        return {name: getattr(self, name) for name in names} | {"umask": self.umask or 0}
 
     def at(self, mountpoint: str) -> Self:
         """Returns a copy with the given, resolved mountpoint."""
@@ -162,8 +170,24 @@ def parse_mount(
         raise errors.InvalidArgument(f"{error}; {remembered_text(kept)}") from None
     values["words"] = _effective([*kept, *words])
     values.setdefault("fsname", name if subtree == "/" else f"{name}:{subtree}")
+    if "client" in values:
+        _check_client(values["words"], values)
+        values.setdefault("state_dir", str(client_directory(uid, mountpoint).path))
     values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
     return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
+
+
+def _check_client(words: Sequence[str], values: Mapping[str, Any]) -> None:
+    """Raises InvalidArgument for an option that only a member can honour."""
+    for word in (*words, *(["create"] if values.get("create") else [])):
+        if _key(word) in _FOR_MEMBERS or word == "consistency=stale":
+            raise errors.InvalidArgument(
+                f"option {word} is for members, and client= makes this mount a client"
+            )
+
+
+def is_client(option_lists: Sequence[str]) -> bool:
+    return any(_key(word) == "client" for word in split_options(option_lists))
 
 
 def changed_words(words: Sequence[str], option_lists: Sequence[str]) -> list[str]:
@@ -485,6 +509,7 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "pause_max": ("pause_max_s", _pause_seconds),
     "spin_us": ("spin_us", _microseconds),
     "state_dir": ("state_dir", _absolute),
+    "client": ("client", _absolute),
     "log_level": ("log_level", _choice(get_args(LogLevel))),
     "fsname": ("fsname", _plain),
     "listen": ("listen", _address),

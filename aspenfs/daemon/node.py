@@ -58,7 +58,7 @@ from aspenfs.fuse.loop import SPIN_US
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
-from aspenfs.fuse.session import Keeping, serve
+from aspenfs.fuse.session import serve
 from aspenfs.host import descriptors, identity, installed, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
@@ -160,14 +160,7 @@ class Node:
         coherence = Coherence(
             store, options.consistency, notifier, pause, has_network=cluster.has_network, table=table
         )
-        self.overrides = AttributeOverrides(
-            options.uid,
-            options.gid,
-            options.umask or 0,
-            options.attr_timeout_s,
-            options.entry_timeout_s,
-            options.sync,
-        )
+        self.overrides = AttributeOverrides(**options.overrides)
         self.filesystem = filesystem = FileSystem(
             (),
             clock.time_ns(),
@@ -202,6 +195,8 @@ class Node:
                 metrics=status.metrics,
                 node_names=cluster.node_names,
                 peers=peers,
+                clients=cluster.peering,
+                filesystem=filesystem,
                 succession=takeover,
                 unseal=options.unseal,
                 hooks_file=options.hooks,
@@ -231,7 +226,7 @@ class Node:
             status.warnings.append(takeover.warnings)
         store.replaced.extend((filesystem.replaced, volume.delegations.state_replaced))
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
-        store.suspended.extend((volume.forget_ids, lambda: coherence.invalidate_all(filesystem.inodes.known)))
+        store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
         self.stop = trio.Event()
         self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
         self._is_unmounting = self._is_unmounted = False
@@ -312,7 +307,7 @@ class Node:
                         notifier=self.notifier,
                         ready=partial(self._mounted, nursery, progress),
                         stop=self.stop,
-                        keeping=self._keeping(),
+                        keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
                     )
                 finally:
                     self._announcing.cancel()
@@ -351,22 +346,13 @@ class Node:
             return not self.takeover.follows_crash
         return True
 
-    def _keeping(self) -> Keeping | None:
-        takeover = self.takeover
-        if takeover is None:
-            return None
+    def _stays(self) -> bool:
+        # After a fault of the disk, changes that have returned may be gone: the programs must learn that.
+        is_sound = not isinstance(self.store.health.failure, errors.SyncFailed | errors.Corrupt)
+        return self._is_kept and is_sound and not self._is_unmounting
 
-        def stays() -> bool:
-            # After a fault of the disk, changes that have returned may be gone: the programs must learn that.
-            is_sound = not isinstance(self.store.health.failure, errors.SyncFailed | errors.Corrupt)
-            return self._is_kept and is_sound and not (self._is_unmounting or takeover.is_keeper_gone)
-
-        def ending() -> None:
-            self._is_unmounted = True
-            takeover.ending()
-
-        connection = takeover.facts.get("connection")
-        return Keeping(takeover.slots, takeover.follows_crash, connection, stays, ending)
+    def _ending(self) -> None:
+        self._is_unmounted = True
 
     def _keeper_gone(self) -> None:
         if self.options.foreground:  # whoever runs the keeper takes the service for ended

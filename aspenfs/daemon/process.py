@@ -2,7 +2,7 @@
 code.
 
 It gets the options in ASPEN_MOUNT_OPTIONS, and reports to its keeper or else to the pipe in ASPEN_READY_FD.
-Under systemd it runs in the foreground. The node itself is built in `node.py`.
+Under systemd it runs in the foreground. A member is built in `node.py`, a client in `client.py`.
 """
 
 import gc
@@ -10,7 +10,7 @@ import logging
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -18,7 +18,6 @@ from aspenfs import errors
 from aspenfs.daemon import logs
 from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE
 from aspenfs.daemon.mount_options import MountOptions
-from aspenfs.daemon.node import Node
 from aspenfs.daemon.readiness import (
     ALIVE,
     EXIT_CONFIGURATION,
@@ -32,7 +31,6 @@ from aspenfs.daemon.readiness import (
 )
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.daemon.takeover import NotBegun, Takeover
-from aspenfs.daemon.trees import load_features
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, state_directory
 
@@ -49,13 +47,33 @@ _TRANSIENT: Final = (errors.NoQuorum, errors.NotLeader, errors.OutcomeUnknown, e
 _PINGS_PER_WATCHDOG: Final = 4
 
 
+class _Daemon(Protocol):
+    async def run(self, progress: MountCallbacks) -> None: ...
+
+
+_Maker = Callable[[MountOptions, StateDirectory, Takeover | None], _Daemon]
+
+
+def _load(options: MountOptions) -> _Maker:
+    """Imports the modules of a client or of a member. A client needs a third of a member's memory."""
+    if options.client is not None:
+        from aspenfs.daemon.client import Client
+
+        return Client
+    from aspenfs.daemon.node import Node
+    from aspenfs.daemon.trees import load_features
+
+    load_features()
+    return Node
+
+
 def main() -> int:
     """Runs the daemon, and returns an exit code as defined by mount(8)."""
     options = MountOptions.from_json(os.environ[OPTIONS_VARIABLE])
     directory = state_directory(os.environ, os.geteuid(), options.state_dir)
     channel: int | None = ready_fd(os.environ)
     logs.begin(directory.log, options.log_level, foreground=options.foreground)
-    load_features()
+    make = _load(options)
     gc.freeze()  # the modules are no garbage
     gc.enable()
     try:
@@ -99,7 +117,7 @@ def main() -> int:
         else:
             lock = StateLock.inherit(directory, takeover.lock)
         try:
-            trio.run(_run, options, directory, MountCallbacks(mounted, ready, unmounted), takeover)
+            trio.run(_run, make, options, directory, MountCallbacks(mounted, ready, unmounted), takeover)
             log.info("the daemon ends: all is on disk")
         finally:
             if not is_kept:
@@ -131,14 +149,18 @@ def exit_code(cause: BaseException, *, is_unit: bool) -> int:
 
 
 async def _run(
-    options: MountOptions, directory: StateDirectory, progress: MountCallbacks, takeover: Takeover | None
+    make: _Maker,
+    options: MountOptions,
+    directory: StateDirectory,
+    progress: MountCallbacks,
+    takeover: Takeover | None,
 ) -> None:
     deadline_s = watchdog_s(os.environ, os.getpid()) if takeover is None else takeover.watchdog_s
     ping = partial(sd_notify, ALIVE) if takeover is None else takeover.alive
     async with trio.open_nursery() as nursery:
         if deadline_s is not None:
             nursery.start_soon(_ping_watchdog, ping, deadline_s / _PINGS_PER_WATCHDOG)
-        await Node(options, directory, takeover).run(progress)
+        await make(options, directory, takeover).run(progress)
         nursery.cancel_scope.cancel()
 
 

@@ -10,10 +10,10 @@ from typing import Final
 
 import trio
 
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
 from aspenfs.daemon.readiness import ReadinessReport
 from aspenfs.fuse import slots, tap
+from aspenfs.fuse.session import Keeping
 from aspenfs.host.display import utc
 from aspenfs.host.paths import StateDirectory
 from aspenfs.vfs.ledger import FORMAT
@@ -26,7 +26,7 @@ _NO_MEMORY: Final = (
     "the memory that outlives the daemon cannot be made: {}; it is sparse, but counts as 25 GiB for "
     "`ulimit -f` and `ulimit -v`: lift those, or mount with -o nokeeper"
 )
-_KEEPER_GONE: Final = ClusterProblem(
+_KEEPER_GONE: Final = (
     "the keeper of this mount has ended, so the mount cannot outlive its daemon",
     "unmount it and mount it again, when programs can do without it",
 )
@@ -80,6 +80,18 @@ class Takeover:
         self.facts["handed over"] = True
         self.ledger.compact()
 
+    def keeping(self, stays: Callable[[], bool], ending: Callable[[], None]) -> Keeping:
+        """Returns what the FUSE session needs. It adds the keeper's part to `stays` and `ending`."""
+
+        def end() -> None:
+            ending()
+            self.ending()
+
+        connection = self.facts.get("connection")
+        return Keeping(
+            self.slots, self.follows_crash, connection, lambda: stays() and not self.is_keeper_gone, end
+        )
+
     # --- `features.resources.Succession` ---
 
     def leave(self, name: str, descriptor: int) -> None:
@@ -132,7 +144,7 @@ class Takeover:
             message, _ = receive(self._channel)
             if not message:
                 self.is_keeper_gone = True
-                log.warning("%s", _KEEPER_GONE.cause)
+                log.warning("%s", _KEEPER_GONE[0])
                 return keeper_gone()
             if message["do"] == "hand over":
                 hand_over()
@@ -142,11 +154,12 @@ class Takeover:
     def figures(self) -> dict[str, int]:
         return {"takeovers": self.generation, "crashes": self.facts.get("crashes", 0)}
 
-    def warnings(self) -> list[ClusterProblem]:
+    def warnings(self) -> list[tuple[str, str]]:
+        """Returns a cause and advice for each warning."""
         found = [_KEEPER_GONE] if self.is_keeper_gone else []
         if time.time_ns() - (crashed_ns := self.facts.get("crashed at", 0)) < _CRASH_WARNING_NS:
             cause = f"the daemon crashed or was killed, and a successor took over at {utc(crashed_ns)}"
-            found.append(ClusterProblem(cause, "daemon.log has the cause; this warning ends after an hour"))
+            found.append((cause, "daemon.log has the cause; this warning ends after an hour"))
         return found
 
 

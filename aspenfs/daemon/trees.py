@@ -162,6 +162,9 @@ class Trees:
 
         Raises SyncFailed. Other errors are logged, and the unfinished work is left to the next start.
         """
+        for record, _, part in self._parts:
+            if record.drain is not None:
+                await record.drain(part, hands_over)
         self._runs.cancel()
         await self._ended.wait()
         for record, *rest in self._parts:

@@ -17,6 +17,7 @@ MODULES: Final = (
     "aspenfs.features.files.feature",
     "aspenfs.features.kv.feature",
     "aspenfs.features.secrets.feature",
+    "aspenfs.features.exports.feature",
     "aspenfs.features.site.feature",
     "aspenfs.features.forge.feature",
     "aspenfs.features.topics.feature",

@@ -64,6 +64,7 @@ class Feature:
     `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
     `fallback_route`: is tried after the routes of all features.
     `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
+    `drain`: finishes the requests of other hosts, before any feature ends; it gets `hands_over` too.
     `end`: work that is left then. `hand_over`: is called in place of `end` when the mount goes on under a
     successor. `startup`: work that the mount waits for, if this mount has any.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,
@@ -84,6 +85,7 @@ class Feature:
     fallback_route: Callable[[Resources], BaseRoute] | None = None
     begin: Callable[[Resources, Any], Awaitable[None]] | None = None
     run: Callable[[Resources, Any], Awaitable[None]] | None = None
+    drain: Callable[[Any, bool], Awaitable[None]] | None = None
     end: Callable[[Resources, Any], Awaitable[None]] | None = None
     hand_over: Callable[[Resources, Any], Awaitable[None]] | None = None
     monitor: Callable[[Resources, Any], Monitor] | None = None

@@ -1,6 +1,6 @@
 """What the daemon gives to each feature."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -11,6 +11,7 @@ from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features.files.core.volume import Tasks, Volume
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks
+from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree, Usage
 
@@ -29,6 +30,15 @@ class Succession(Protocol):
         """Returns what the previous daemon has left, for the caller to close. Call it before the mount is
         ready. If this daemon fails to start, the next one gets the same.
         """
+
+
+class ClientPort(Protocol):
+    """The node's network, as far as client mounts use it. `PeerService` implements and describes it."""
+
+    def accept_clients(self, handler: Callable[[Any, bytes, str], Awaitable[Any]]) -> None: ...
+    async def listen(self) -> bool: ...
+    def addresses(self) -> Mapping[int, Sequence[str]]: ...
+    def authorities(self) -> Sequence[bytes]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +65,8 @@ class Resources:
     has_network: bool = False  # other nodes can join this one while it is mounted
     tasks: Tasks | None = None  # starts work in the background
     peers: PeerCallbacks | None = None  # asking other nodes
+    clients: ClientPort | None = None
+    filesystem: FileSystem | None = None  # the whole mount, for a feature that serves its trees to clients
     succession: Succession | None = None  # None: the mount has no keeper
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks_file: str = ""  # says what hooks may do on this host

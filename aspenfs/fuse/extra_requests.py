@@ -86,7 +86,10 @@ class ExtraRequests:
     async def fallocate(self, request: RawRequest) -> bytes:
         fh, offset, length, mode = _FALLOCATE_IN.unpack_from(request.arguments)
         self.fs.file(fh).note_writer(partial(in_group, request))
-        await self.fs.file(fh).allocate(mode, offset, length, request.uid != 0)
+        try:
+            await self.fs.file(fh).allocate(mode, offset, length, request.uid != 0)
+        finally:
+            self.fs.announce_write(fh)
         await self._done(fh)
         return b""
 

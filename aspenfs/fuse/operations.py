@@ -336,7 +336,10 @@ class Operations(pyfuse3.Operations):
             syncs = syncs or (file.direct_io and bool(open_flags & os.O_DSYNC))  # else the kernel sends FSYNC
         if unprivileged:
             file.note_writer(functools.partial(in_group, tap.header()))
-        written = await file.write(off, buf, mapped, unprivileged)
+        try:
+            written = await file.write(off, buf, mapped, unprivileged)
+        finally:
+            self.fs.announce_write(fh)
         if syncs:
             await file.sync(True)
         return written

@@ -5,6 +5,7 @@ files.
 """
 
 import os
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +14,7 @@ from aspenfs import errors
 
 STATE_DIR_VARIABLE = "ASPEN_STATE_DIR"
 ROOT_STATE_DIR = Path("/var/lib/aspenfs")
+ROOT_RUNTIME_DIR = Path("/run/aspenfs")
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of unix(7), less its final NUL
 
 
@@ -84,6 +86,28 @@ def default_state_path(environ: Mapping[str, str], uid: int) -> Path:
     directory.
     """
     return ROOT_STATE_DIR if uid == 0 else _xdg_state_home(environ) / "aspenfs"
+
+
+def runtime_path(uid: int) -> Path:
+    """Returns the directory in which each client mount of user `uid` has a directory of its own.
+
+    For a user it depends on no variable, since mount(8) passes few of them on, and XDG_RUNTIME_DIR is removed
+    at the logout, which a mount outlives.
+    """
+    return ROOT_RUNTIME_DIR if uid == 0 else Path(f"/tmp/aspenfs-{uid}")
+
+
+def client_directory(uid: int, mountpoint: str) -> StateDirectory:
+    """Returns the directory for the sockets and the log of a client mount. It holds no state."""
+    above, name = os.path.split(os.path.abspath(mountpoint))
+    path = os.path.join(os.path.realpath(above), name)  # the mount itself may hang
+    shown = "".join(character for character in name if character.isascii() and character.isalnum())[:24]
+    return StateDirectory(runtime_path(uid) / f"{shown}-{zlib.crc32(os.fsencode(path)):08x}")
+
+
+def client_directories(uid: int) -> list[StateDirectory]:
+    """Returns the directories of this user's client mounts, also of those whose daemon was killed."""
+    return [StateDirectory(pid.parent) for pid in sorted(runtime_path(uid).glob("*/daemon.pid"))]
 
 
 def _xdg_state_home(environ: Mapping[str, str]) -> Path:

@@ -128,8 +128,8 @@ class NoKernel:
 
 
 class Coherence:
-    """Chooses the cache timeouts, barriers and invalidations of one mount. `alone` is whether the node was
-    the only member at the last `refresh_membership`.
+    """Chooses the cache timeouts, barriers and invalidations of one mount. `alone` is whether only this
+    mount could make changes at the last `refresh_membership`.
     """
 
     def __init__(
@@ -146,7 +146,7 @@ class Coherence:
         can join this one while it is mounted. `table` returns tables of the ledger.
         """
         self.store, self.mode, self._pause = store or SingleNodeReads(), mode, pause
-        self.has_network = has_network
+        self.has_network, self._has_writing_clients = has_network, False
         self.kernel: KernelCache = kernel or NoKernel()
         self._facts = facts = table("coherence")
         # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
@@ -168,6 +168,19 @@ class Coherence:
         self._absent: tuple[set[tuple[int, bytes]] | None, set[tuple[int, bytes]] | None] = (set(), set())
         self._absent_full = False  # on a node alone: new negative entries get the short timeout
         self._ticks = 0  # since the current period of negative entries began
+
+    @property
+    def _is_only_writer(self) -> bool:
+        return self.store.alone and not self._has_writing_clients
+
+    def admit_writing_clients(self) -> None:
+        """Makes a single node cache like one of several from now on, because clients may change its files."""
+        self._has_writing_clients = True
+
+    @property
+    def has_long_timeouts(self) -> bool:
+        """Whether the kernel may still cache names for as long as on a node alone."""
+        return bool(self._facts["has long timeouts"])
 
     # --- timeouts ---
 
@@ -241,7 +254,7 @@ class Coherence:
     @property
     def needs_opendir(self) -> bool:
         """Whether the kernel must send OPENDIR, so that a listing can wait for other nodes."""
-        return self.mode != STALE and (self.has_network or not self.store.alone)
+        return self.mode != STALE and (self.has_network or not self._is_only_writer)
 
     def omit_opendir(self) -> None:
         """Records that OPENDIR is about to be answered with ENOSYS, after which the kernel sends no more."""
@@ -250,7 +263,7 @@ class Coherence:
     @property
     def needs_flush(self) -> bool:
         """Whether the kernel must send FLUSH at close(2), so that close(2) can report errors of writes."""
-        return self.has_network or not self.store.alone
+        return self.has_network or not self._is_only_writer
 
     def omit_flush(self) -> None:
         """Records that a writable file was opened without FLUSH. From now on each write waits for
@@ -264,8 +277,8 @@ class Coherence:
         directory's times, which programs can set.
         """
         if self.opendir_omitted:
-            return self.mode == STALE or self.store.alone
-        return self.mode != STRICT or self.store.alone
+            return self.mode == STALE or self._is_only_writer
+        return self.mode != STRICT or self._is_only_writer
 
     # --- the kernel's caches ---
 
@@ -361,7 +374,7 @@ class Coherence:
         changes the file meanwhile, the result may be cut short or filled with zeros. The price is that a
         shared mapping of such a file fails with ENODEV.
         """
-        return self.mode == STRICT and tree.shows_store and not self.store.alone
+        return self.mode == STRICT and tree.shows_store and not self._is_only_writer
 
     def is_cached_listing_current(self, inode: int) -> bool:
         """Whether the kernel's cached listing of a directory is up to date."""
@@ -391,7 +404,7 @@ class Coherence:
         """Updates `alone`, and returns True if it has changed. If other nodes have joined, call
         `invalidate_all` next.
         """
-        alone = self.store.alone
+        alone = self._is_only_writer
         if alone is self.alone:
             return False
         self.alone = alone

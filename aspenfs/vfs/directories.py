@@ -81,6 +81,8 @@ class Directories:
         (`Listings.after`).
         """
         tree, ino = self.inodes.locate(inode)
+        if not position:
+            tree.rewind_listing(ino)
         await tree.prepare_listing(ino)
         return await self.listings.after(tree, ino, position, limit)
 
@@ -107,7 +109,7 @@ class Directories:
             return [(self.inodes.inode_of(tree, attr.ino), timeouts(tree), attr) for tree, attr in below]
         await self.coherence.before_entries(tree, ino, names)
         base, attributes = self.inodes.numbers[id(tree)], await tree.lookup_all(ino, names)
-        if not tree.shows_store:
+        if not tree.shows_store or (tree.is_remote and not tree.checks_paths):
             return [
                 attr and (base | attr[0], self.inodes.timeouts(tree, attr[0]), attr) for attr in attributes
             ]

@@ -17,6 +17,7 @@ from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
+from aspenfs.vfs.fronts import Front
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_table import Lock
@@ -24,9 +25,20 @@ from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import Name, PathTracker
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
-from aspenfs.vfs.tree import PAGE_BYTES, Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.tree import (
+    PAGE_BYTES,
+    Attr,
+    Caller,
+    Invalidation,
+    OpenFile,
+    PathChanged,
+    SetAttr,
+    Tree,
+    Usage,
+    must_append_whole,
+)
 
-# Errors that may come from a state that lags behind the leader; see `_retrying`.
+# Errors that may come from a state that lags behind the leader; see `retry_refusal`.
 REFUSALS: Final = (
     errors.NotFound,
     errors.AlreadyExists,
@@ -42,6 +54,19 @@ REFUSALS: Final = (
 )
 Result = TypeVar("Result")
 HANDLE_BITS: Final = 44  # the bits of a handle above these count the daemons of the mount
+
+
+async def retry_refusal(coherence: Coherence, operation: Callable[[], Awaitable[Result]]) -> Result:
+    """Runs `operation`, and once more if it was refused and a barrier brings a newer state. A success needs
+    no barrier, because its conditions are checked when it is applied.
+    """
+    revision = coherence.store.revision
+    try:
+        return await operation()
+    except REFUSALS:
+        if not await coherence.catch_up_since(revision):
+            raise
+    return await operation()
 
 
 class Handle:
@@ -74,6 +99,7 @@ class FileSystem:
         """
         self.coherence = coherence or Coherence()
         self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown, ledger=ledger)
+        self.fronts = self.inodes.fronts
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
@@ -119,6 +145,8 @@ class FileSystem:
         try:
             if tree is self.inodes.root_tree:
                 tree, attr = await self.inodes.walk(tree, ino, name)
+            elif tree.is_remote:
+                attr = await self._lookup_remote(parent, partial(tree.lookup_by, ino, name, caller))
             else:
                 attr = await tree.lookup_by(ino, name, caller)
         except errors.NotFound:
@@ -140,6 +168,13 @@ class FileSystem:
             thread = caller.pid if caller else None
             timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
         return inode, timeouts, attr
+
+    async def _lookup_remote(self, parent: int, lookup: Callable[[], Awaitable[Attr]]) -> Attr:
+        """Looks a name up at a member. That checks the path only if the name is absent."""
+        try:
+            return await self.paths.with_cached_path([parent], lookup)
+        except PathChanged:
+            raise errors.NotFound("no such name in this directory") from None
 
     async def _lookup_local(
         self, tree: Tree, ino: int, name: bytes
@@ -205,22 +240,14 @@ class FileSystem:
         """Runs a change for a system call that takes a path, with the checks and arguments of
         `PathTracker.call`.
         """
+        if self.fronts.are_used and names:
+            tree = self.inodes.locate(names[0][0])[0]
+            changed = [(self.inodes.locate(parent)[1], name) for parent, name in names]
+            operation = partial(self.change_names, tree, changed, operation)
         if self.coherence.alone:
-            return self._retrying(operation)
-        retrying = partial(self._retrying, operation)
+            return retry_refusal(self.coherence, operation)
+        retrying = partial(retry_refusal, self.coherence, operation)
         return self.paths.call(caller, retrying, inode=inode, names=names, moves=moves)
-
-    async def _retrying(self, operation: Callable[[], Awaitable[Result]]) -> Result:
-        """Runs `operation`, and once more if it was refused and a barrier brings a newer state. A success
-        needs no barrier, because its conditions are checked when it is applied."""
-        coherence = self.coherence
-        revision = coherence.store.revision
-        try:
-            return await operation()
-        except REFUSALS:
-            if not await coherence.catch_up_since(revision):
-                raise
-        return await operation()
 
     async def getattr(self, inode: int, caller: Caller | None = None) -> tuple[CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(inode)
@@ -254,11 +281,13 @@ class FileSystem:
             if by_path and wanted.size is not None:
                 attr = await self._changing(caller, change, inode=inode)
             else:
-                attr = await self._retrying(change)
+                attr = await retry_refusal(self.coherence, change)
             return self.inodes.timeouts(tree, ino), attr
         except errors.AspenError:
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
+        finally:
+            self._announce_inode(inode, wanted.size is not None)
 
     async def readlink(self, inode: int, caller: Caller | None = None) -> bytes:
         tree, ino = self.inodes.locate(inode)
@@ -301,6 +330,7 @@ class FileSystem:
             raise errors.CrossTree("a link cannot point into another tree")
         link = partial(tree.link_by, ino, new_parent, name, caller)
         attr = await self._changing(caller, link, (parent, name), inode=inode)
+        self._announce_inode(inode, False)
         return self._made(tree, new_parent, name, attr)
 
     async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
@@ -358,11 +388,13 @@ class FileSystem:
 
     async def setxattr(self, inode: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
-        await self._retrying(partial(tree.setxattr, ino, name, value, caller))
+        await retry_refusal(self.coherence, partial(tree.setxattr, ino, name, value, caller))
+        self._announce_inode(inode, False)
 
     async def removexattr(self, inode: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
-        await self._retrying(partial(tree.removexattr, ino, name, caller))
+        await retry_refusal(self.coherence, partial(tree.removexattr, ino, name, caller))
+        self._announce_inode(inode, False)
 
     # --- handles ---
 
@@ -390,20 +422,31 @@ class FileSystem:
             self.inodes.doubtful.discard(inode)
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)
-        return self._opened(tree, inode, await tree.open(ino, flags, caller))
+        target = await tree.open(ino, flags, caller)
+        if tree.is_remote and self.coherence.kernel.is_pending(inode):  # they have come ahead of the reply
+            await self.coherence.wait_invalidated(inode)
+        return self._opened(tree, inode, target, flags)
 
-    def _opened(self, tree: Tree, inode: int, target: OpenFile) -> tuple[int, OpenFile, bool]:
+    def _opened(self, tree: Tree, inode: int, target: OpenFile, flags: int) -> tuple[int, OpenFile, bool]:
         if self.coherence.bypasses_page_cache(tree):
             target.direct_io = True
+        if self.fronts.are_used and tree.checks_paths:
+            target.direct_io = target.direct_io or must_append_whole(flags, self.coherence.alone)
+            if flags & os.O_TRUNC:
+                self._announce_inode(inode, True)
         self.coherence.drop_old_attributes(inode)
         keeps = target.keep_cache and not self.coherence.kernel.holds_old_pages(inode)
+        return self.add_handle(tree, inode, target), target, keeps
+
+    def add_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
+        """Returns a new handle for an open file, which the daemon's successor inherits. `release` ends it."""
         fh = target.handle = self.next_handle
         self.next_handle = fh + 1
         self.handles[fh] = Handle(tree, inode, target)
         self.inodes.opened(inode)
         if self._ledger is not None:
             self._ledger.opened(fh, (inode, target.direct_io, target.describe()))
-        return fh, target, keeps
+        return fh
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
@@ -412,7 +455,7 @@ class FileSystem:
         create = partial(tree.create, ino, name, mode, flags, caller)
         attr, target = await self._changing(caller, create, (parent, name))
         inode, timeouts, attr = self._made(tree, ino, name, attr)
-        return *self._opened(tree, inode, target), inode, timeouts, attr
+        return *self._opened(tree, inode, target, flags), inode, timeouts, attr
 
     async def make_unnamed(
         self, parent: int, mode: int, flags: int, caller: Caller
@@ -421,7 +464,7 @@ class FileSystem:
         make = partial(tree.make_unnamed, ino, mode, flags, caller)
         attr, target = await self._changing(caller, make, inode=parent)
         inode, timeouts, attr = self._entry(tree, attr)
-        return *self._opened(tree, inode, target), inode, timeouts, attr
+        return *self._opened(tree, inode, target, flags), inode, timeouts, attr
 
     def file(self, fh: int) -> OpenFile:
         return self._handle(fh).target
@@ -454,7 +497,10 @@ class FileSystem:
         source, destination = self._handle(fh), self._handle(target)
         if source.tree is not destination.tree:
             raise errors.NotSupported("a copy between trees is read and written")
-        return await source.target.copy(offset, destination.target, target_offset, length, unprivileged)
+        try:
+            return await source.target.copy(offset, destination.target, target_offset, length, unprivileged)
+        finally:
+            self.announce_write(target)
 
     async def release(self, fh: int) -> None:
         handle = self.handles.pop(fh, None)
@@ -473,7 +519,7 @@ class FileSystem:
     async def lock(self, inode: int, wanted: Lock, *, waits: bool) -> None:
         """Takes a lock through the open file `wanted.handle`; see `Tree.lock`."""
         tree, ino = self.inodes.locate(inode)
-        await self._retrying(partial(tree.lock, ino, wanted, waits=waits))
+        await retry_refusal(self.coherence, partial(tree.lock, ino, wanted, waits=waits))
         if wanted.handle in self.handles:
             self.handles[wanted.handle].target.lock_granted()
 
@@ -484,7 +530,8 @@ class FileSystem:
     def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
         """Tries to take a lock without suspending; see `Tree.lock_now`."""
         tree, ino = self.inodes.locate(inode)
-        return tree.lock_now(ino, wanted, waits=waits)
+        # After a client's writes, a lock has to wait for their invalidations.
+        return self.coherence.alone and tree.lock_now(ino, wanted, waits=waits)
 
     def unlock_now(self, inode: int, owner: Lock) -> bool:
         tree, ino = self.inodes.locate(inode)
@@ -501,7 +548,7 @@ class FileSystem:
         tree, ino = self.inodes.locate(inode)
         if tree.shows_store:
             await self.coherence.barrier()
-        return tree.blocking_lock(ino, wanted)
+        return await tree.test_lock(ino, wanted)
 
     def closed(self, fh: int, owner: int) -> Signal | None:
         """Releases the fcntl locks of the process `owner`, which closes a descriptor; see
@@ -517,7 +564,7 @@ class FileSystem:
 
     async def statfs(self, inode: int) -> Usage:
         tree, ino = self.inodes.locate(inode)
-        return tree.usage_at(ino, await self.inodes.root[0].statfs())
+        return await tree.statfs_at(ino, self.inodes.root[0])
 
     async def sync(self) -> None:
         for tree in self.inodes.trees:
@@ -562,6 +609,61 @@ class FileSystem:
         self.directories.hand_over()
         self.paths.hand_over()
 
+    # --- changes through one front, which the others must see (`fronts.py`) ---
+
+    def announce(self, tree: Tree, invalidation: Invalidation, by: Front | None) -> None:
+        """Invalidates a changed item in all fronts except `by`; None stands for this mount's kernel."""
+        if by is not None:
+            self.invalidate(tree, invalidation)
+        self.fronts.invalidate(tree, invalidation, by)
+
+    def _announce_inode(self, inode: int, data: bool) -> None:
+        if self.fronts.holders:
+            tree, ino = self.inodes.locate(inode)
+            self.announce(tree, Invalidation(ino, data), None)
+
+    def announce_write(self, fh: int) -> None:
+        """Announces that the kernel has changed the bytes of an open file, or has tried to."""
+        if self.fronts.are_used and (handle := self.handles.get(fh)) is not None:
+            self._announce_inode(handle.inode, True)
+            target = handle.target
+            if target.appends and not target.direct_io and self.coherence.store.alone:
+                self.coherence.inode_changed(handle.inode, True)  # a client's append may have come first
+
+    async def change_names(
+        self,
+        tree: Tree,
+        names: Sequence[tuple[int, bytes]],
+        operation: Callable[[], Awaitable[Result]],
+        by: Front | None = None,
+    ) -> Result:
+        """Runs an operation that may change these names of a tree, and announces those that it has changed,
+        with their directories and the inodes that they led to.
+        """
+        if not tree.checks_paths:  # the fronts share no inodes of it
+            return await operation()
+        children = [await self._child(tree, *name) for name in names]
+        try:
+            return await operation()
+        finally:
+            for (parent, name), child in zip(names, children, strict=True):
+                if not (child and self._is_entry(tree, parent, name, child)):
+                    self.announce(tree, Invalidation(child or None, False, parent, name, child), by)
+                if child:
+                    self.inodes.drop_if_unused(self.inodes.inode_of(tree, child))
+
+    @staticmethod
+    async def _child(tree: Tree, parent: int, name: bytes) -> int:
+        with suppress(errors.AspenError):  # the operation reports it
+            return (await tree.lookup(parent, name)).ino
+        return 0
+
+    @staticmethod
+    def _is_entry(tree: Tree, parent: int, name: bytes, child: int) -> bool:
+        with suppress(errors.AspenError):
+            return tree.entry_is(parent, name, child)
+        return False
+
     # --- changes ---
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
@@ -578,17 +680,21 @@ class FileSystem:
         if not own:
             for tree in self.inodes.trees:
                 tree.before_changes(events)
+        held = self.fronts.holders
         for event in events:
             for tree in self.concerned.get(event[0][:2], ()):
                 tree.on_change(event, own)
                 if own:
                     continue
                 ino = tree.inode_of_key(event[0])
-                if ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino)):
+                if ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino)) or (tree, ino) in held:
                     for invalidation in tree.invalidations(event):
-                        self._invalidate(tree, invalidation)
+                        self.invalidate(tree, invalidation)
+                        if held:
+                            self.fronts.invalidate(tree, invalidation)
 
-    def _invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
+    def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
+        """Drops an item from the kernel's cache, if the kernel may have it."""
         ino, data, parent, name, child = invalidation
         coherence = self.coherence
         if ino is not None:
@@ -621,4 +727,9 @@ class FileSystem:
         for tree in self.inodes.trees:
             tree.replaced()
         self.paths.all_changed()
+        self.invalidate_all()
+
+    def invalidate_all(self) -> None:
+        """Drops the attributes and pages of all inodes, in the kernel and in all clients."""
         self.coherence.invalidate_all(self.inodes.known)
+        self.fronts.invalidate_all()

@@ -17,10 +17,11 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import CacheTimeouts, Coherence
+from aspenfs.vfs.fronts import Fronts
 from aspenfs.vfs.ledger import HANDLES, Ledger, Tables, plain_table
 from aspenfs.vfs.lost import LostTree
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import Attr, OpenFile, Tree, Usage
+from aspenfs.vfs.tree import Attr, Invalidation, OpenFile, Tree, Usage
 
 ROOT_INODE: Final = 1
 INO_BITS: Final = 48
@@ -62,7 +63,7 @@ class _TreeMount(Mount):
 
     def __init__(self, inodes: "MountInodes", base: int) -> None:
         self._inodes, self._coherence, self.base = inodes, inodes.coherence, base
-        self.owners_shown = inodes.owners_shown
+        self.owners_shown, self._fronts = inodes.owners_shown, inodes.fronts
 
     @property
     def sends_flush(self) -> bool:
@@ -73,19 +74,26 @@ class _TreeMount(Mount):
         return ROOT_INODE if inode == self._inodes.root_number else inode
 
     def knows(self, ino: int) -> bool:
-        return self.base | ino in self._inodes.known
+        return self.base | ino in self._inodes.known or self._inodes.is_held(self.base | ino)
+
+    def _invalidate_fronts(self, invalidation: Invalidation) -> None:
+        if self._fronts.holders:
+            self._fronts.invalidate(self._inodes.locate(self.base)[0], invalidation)
 
     def invalidate_data(self, ino: int) -> None:
         self._coherence.inode_changed(self.inode_of(ino), True)
+        self._invalidate_fronts(Invalidation(ino, True))
 
     def invalidate_name(self, parent: int, name: bytes, ino: int) -> None:
         if self._inodes.knows(self.inode_of(parent)):
             self._coherence.entry_changed(self.inode_of(parent), name, None)
         if self.knows(ino):
             self._coherence.inode_changed(self.inode_of(ino), False)
+        self._invalidate_fronts(Invalidation(ino, False, parent, name))
 
     def drop_attributes(self, ino: int) -> None:
         self._coherence.kernel.drop_attributes(self.inode_of(ino))
+        self._invalidate_fronts(Invalidation(ino))
 
     async def write_back(self, ino: int, start: int, end: int) -> None:
         await self._coherence.kernel.write_back(self.inode_of(ino), start, end)
@@ -102,6 +110,8 @@ class _TreeMount(Mount):
 
     def inode_changed(self, ino: int) -> None:
         self._inodes.describe_again(self.base | ino)
+        if self._fronts.holders:
+            self._fronts.inode_changed(*self._inodes.locate(self.base | ino))
 
     def file_changed(self, file: OpenFile) -> None:
         if (record := self._inodes.handle_records.get(file.handle)) is not None:
@@ -136,6 +146,7 @@ class MountInodes:
         self._most_known = 0  # the largest size of `known` since it was last copied
         self.doubtful: set[int] = set()  # files that were looked up without a majority
         self.open_counts: dict[int, int] = {}
+        self.fronts = Fronts()
         self.root_number = ROOT_INODE  # the number of the root directory, were it not the root
         self.root_tree = RootTree(now_ns)
         self.trees: list[Tree] = [self.root_tree]
@@ -220,6 +231,10 @@ class MountInodes:
         """Whether the kernel may have cached anything of an inode: it has a lookup count, or is the root."""
         return inode in self.known or inode == ROOT_INODE
 
+    def is_held(self, inode: int) -> bool:
+        """Whether a client may have cached anything of an inode."""
+        return bool(self.fronts.holders) and self.locate(inode) in self.fronts.holders
+
     def remember(self, inode: int) -> None:
         """Increments an inode's lookup count. Call it for each reply that carries its entry."""
         known = self.known
@@ -250,8 +265,10 @@ class MountInodes:
         self.drop_if_unused(inode)
 
     def drop_if_unused(self, inode: int) -> None:
-        """Calls `Tree.forgotten` if the kernel has forgotten the inode and no handle is open."""
-        if inode not in self.known and inode not in self.open_counts:
+        """Calls `Tree.forgotten` if the kernel and all clients have forgotten the inode, and no handle is
+        open.
+        """
+        if inode not in self.known and inode not in self.open_counts and not self.is_held(inode):
             if inode in self._described:
                 del self._described[inode]
             tree, ino = self.locate(inode)
@@ -274,6 +291,11 @@ class MountInodes:
         if ino > self._last_inos.get(number, 0):
             self._last_inos[number] = ino + _RESERVED_INOS
         self._described[inode] = self._by_number[number].describe(ino)
+
+    def describe_held(self, inode: int) -> None:
+        """Records the description of an inode that a client has opened, and that the kernel may not know."""
+        if inode >> INO_BITS in self._describing:
+            self._describe(inode)
 
     def describe_again(self, inode: int) -> None:
         """Records the description of an inode, given by its full number, if the kernel has it."""

@@ -12,13 +12,14 @@ The rule, its races and its limits are in docs/dev/design/coherence.md, "Calls b
 import stat
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import MountInodes
-from aspenfs.vfs.tree import Attr, Caller, Step, Tree
+from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 
 Name = tuple[int, bytes]  # a directory, and a name in it
 Result = TypeVar("Result")
@@ -26,6 +27,10 @@ Result = TypeVar("Result")
 NAME_TICKS: Final = 6  # a name is recorded for longer than a walk can wait for a majority
 _INHERITED_TICKS: Final = int(LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S)
 _SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
+
+# While a request runs on a remote tree: the cached names through which its call may have come, with the
+# kernel's inode numbers. The member checks them together with the request, which saves a round trip.
+CACHED_PATH: Final[ContextVar[Sequence[Step]]] = ContextVar("cached_path", default=())
 
 
 @dataclass(slots=True)
@@ -237,19 +242,44 @@ class PathTracker:
         `names`, so these must be current too.
         """
         reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
-        if not self.covers(self._inodes.locate(reached[0])[0]) or caller is None:
+        tree = self._inodes.locate(reached[0])[0]
+        if not self.covers(tree) or caller is None:
             return await operation()
         # Threads of a pid namespace that the daemon cannot see all have the number 0, and share one state.
         state = self._threads.pop(caller.pid, None) if caller.pid else self._threads.get(0)
         moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
-        outdated = await self._outdated_steps(reached, state, inode, moved)
+        while True:
+            outdated = await self._outdated_steps(reached, state, inode, moved)
+            try:
+                if outdated and not self._is_renewed(state, outdated, names):
+                    raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
+                if not tree.is_remote:
+                    return await operation()
+                symlinks = state.symlinks if state else ()
+                return await self.with_cached_path([*reached, *symlinks], operation, moved)
+            except PathChanged:
+                continue  # those names are outdated now, and no longer cached
+            except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
+                self.note_refused(caller)
+                raise
+
+    async def with_cached_path(
+        self, reached: Sequence[int], operation: Callable[[], Awaitable[Result]], more: Sequence[Step] = ()
+    ) -> Result:
+        """Runs a request of a remote tree with `CACHED_PATH` set to the names above these inodes. Records the
+        names that the member has found changed, and raises PathChanged then.
+        """
+        steps = (*self._steps(reached), *more)
+        cached = [step for step in steps if self.is_cached(step[:2]) and self.entry_of(step[:2]) == step[2]]
+        token = CACHED_PATH.set(cached)
         try:
-            if outdated and not self._is_renewed(state, outdated, names):
-                raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
             return await operation()
-        except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
-            self.note_refused(caller)
+        except PathChanged as found:
+            for name in found.names:
+                self.changed(name)
             raise
+        finally:
+            CACHED_PATH.reset(token)
 
     async def check_absent(self, name: Name, caller: Caller) -> None:
         """Checks a failed LOOKUP. Raises Stale if the walk may have come through an outdated name, and the
@@ -297,7 +327,7 @@ class PathTracker:
         steps = self._steps(reached if state is None else [*reached, *state.symlinks])
         steps += more
         outdated = [step for step in steps if step in self._outdated] if self._outdated else []
-        if self._coherence.mode != STALE:
+        if self._coherence.mode != STALE and not tree.is_remote:
             by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
             for parent, name, child in steps:
                 if self.is_cached((parent, name)):

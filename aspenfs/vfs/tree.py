@@ -112,6 +112,16 @@ class NeverThere(errors.NotFound):
     """
 
 
+class PathChanged(errors.Stale):
+    """A remote tree has not run a request, because these cached `names` of its path have changed. Each is
+    given by the kernel's number of its directory.
+    """
+
+    def __init__(self, names: Sequence[tuple[int, bytes]]) -> None:
+        super().__init__("another host has changed the path")
+        self.names = names
+
+
 PAGE_BYTES: Final = 4096
 
 
@@ -259,6 +269,8 @@ class Tree:
     shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
     read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
     checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
+    # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
+    is_remote = False
     writable = False
     # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.
     # Otherwise the successor answers ESTALE for all the tree's old numbers.
@@ -282,6 +294,9 @@ class Tree:
         return None
 
     # --- other nodes ---
+
+    def rewind_listing(self, ino: int) -> None:
+        """Called before `prepare_listing` when a reader starts at the beginning of a directory."""
 
     async def prepare_listing(self, ino: int) -> None:
         """Waits until a directory's names can be listed. Called before `list_names`, which cannot suspend."""
@@ -387,6 +402,10 @@ class Tree:
         """Returns the statfs(2) figures at an inode, given those of the whole mount."""
         return whole
 
+    async def statfs_at(self, ino: int, whole: "Tree") -> Usage:
+        """Like `usage_at`, for a tree that has to wait. `whole` is the tree at the root of the mount."""
+        return self.usage_at(ino, await whole.statfs())
+
     # --- changing ---
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
@@ -467,6 +486,10 @@ class Tree:
         another node.
         """
         return None
+
+    async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        """Like `blocking_lock`, for a tree that has to wait."""
+        return self.blocking_lock(ino, wanted)
 
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         """Releases all fcntl locks of `owner`, a process that closes the file, or all locks taken through

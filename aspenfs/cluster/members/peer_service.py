@@ -4,25 +4,27 @@ A node may get its network while it runs. Not here: the parts themselves (`clust
 folder), the members (`manager.py`), the addresses to listen on (`cluster/peers/settings.py`).
 """
 
+import functools
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Set
 from pathlib import Path
 from typing import Any
 
 import trio
+from cryptography import x509
 
 from aspenfs import errors
 from aspenfs.cluster.consensus.replication_lag import KIND as LAGS
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members.manager import CHANGE, MemberManager
-from aspenfs.cluster.peers import contacts, credentials
+from aspenfs.cluster.peers import ca, contacts, credentials
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.address_book import MemberContact
 from aspenfs.cluster.peers.admission import JoinServer
 from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.network import PeerNetwork
-from aspenfs.cluster.peers.server import AtOnce
+from aspenfs.cluster.peers.server import AtOnce, ClientHandler
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
@@ -35,6 +37,11 @@ _INTRODUCE_AGAIN_S = 5.0
 _LOOK_AT_ADDRESSES_S = 5.0
 
 Handler = Callable[[NodeId, Any], Awaitable[Any]]
+
+
+@functools.lru_cache(1)
+def _in_der(bundle: tuple[x509.Certificate, ...]) -> tuple[bytes, ...]:
+    return tuple(map(ca.der, bundle))
 
 
 class DeferredPeers:
@@ -113,6 +120,7 @@ class PeerService:
         self._known = contacts.read(directory)
         self._nursery: trio.Nursery | None = None
         self._beginning = trio.Lock()
+        self._clients: ClientHandler | None = None
         peers.handle(CHANGE, members.answer)
         peers.handle(LAGS, lags.answer)
         members.changed.append(self._members_changed)
@@ -159,6 +167,7 @@ class PeerService:
         )
         certificates = CertificateManager(network, self._store, self._members, self._clock)
         JoinServer(network, certificates, self._store, self._members, self._clock, self._entropy)
+        network.clients = self._clients
         network.set_members(self._table())
         network.set_level(self._store.level)
         await self._nursery.start(network.run, [settings.listen])
@@ -208,6 +217,29 @@ class PeerService:
                 self.settings = now
                 network.set_advertise(now.advertise)
                 self._nursery.start_soon(self._introduce_with_retries, made)
+
+    # --- `features.resources.ClientPort` ---
+
+    def accept_clients(self, handler: ClientHandler) -> None:
+        """Registers the handler that admits client mounts. Call it before `run`."""
+        self._clients = handler
+
+    async def listen(self) -> bool:
+        """Starts the network with the default settings if this node has none. Returns whether it did."""
+        is_new = self.network is None
+        if is_new:
+            await self.begin(peer_settings.decide("", "", ()))
+        return is_new
+
+    def addresses(self) -> dict[int, tuple[str, ...]]:
+        """Returns the addresses of each member, by node id."""
+        members, own = self._members.configuration.members, self._store.node_id
+        found = {int(node): tuple(row.addresses) for node, row in self._table().items() if node in members}
+        return found | ({own: tuple(self.settings.advertise)} if self.settings is not None else {})
+
+    def authorities(self) -> tuple[bytes, ...]:
+        """Returns the certificates of the cluster's CAs, in DER."""
+        return () if self.network is None else _in_der(self.network.credentials.bundle)
 
     # --- members ---
 

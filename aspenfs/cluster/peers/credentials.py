@@ -19,13 +19,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from aspenfs.cluster.peers import ca
 from aspenfs.cluster.peers.ca import ClusterCa, NodeName
+from aspenfs.cluster.peers.tls_stream import strict_context
 from aspenfs.errors import Corrupt, InvalidArgument
 from aspenfs.host import identity
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.seams import Clock, Entropy
-
-ALPN = "aspen/1"
-_NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which Python's ssl does not name
 
 _ADVICE = "restore it from a backup, or join the cluster again with a new ticket and an empty directory"
 
@@ -74,12 +72,7 @@ def client_context(bundle: Sequence[x509.Certificate]) -> ssl.SSLContext:
 
 
 def _strict(context: ssl.SSLContext, bundle: Sequence[x509.Certificate]) -> ssl.SSLContext:
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.verify_flags |= ssl.VERIFY_X509_STRICT | _NO_CHECK_TIME  # `ca.check_time` does that
-    context.set_alpn_protocols([ALPN])
-    if bundle:
-        context.load_verify_locations(cadata=ca.bundle_pem(bundle).decode("ascii"))
-    return context
+    return strict_context(context, b"".join(map(ca.der, bundle)))
 
 
 def load(directory: Path) -> NodeCredentials | None:

@@ -52,6 +52,10 @@ class PeerFrameType(IntEnum):
     AUTHORITIES = 11  # lists the CAs, for a client without a certificate
     JOIN = 12  # the join request of a client without a certificate
     ADMITTED = 13
+    ATTACH = 14  # the greeting of a client mount (docs/dev/design/clients.md), and three more of its frames
+    ATTACHED = 15
+    NOTICE = 16
+    GOODBYE = 17
 
 
 class LinkKind(IntEnum):

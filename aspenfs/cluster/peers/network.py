@@ -30,7 +30,14 @@ from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.frames import LinkKind, PeerHello, PeerWelcome
 from aspenfs.cluster.peers.incarnations import IncarnationTracker, RefusedProcess
 from aspenfs.cluster.peers.links import OutgoingChannel, PeerLink
-from aspenfs.cluster.peers.server import AtOnce, Handler, IncomingChannel, PeerServer, open_listeners
+from aspenfs.cluster.peers.server import (
+    AtOnce,
+    ClientHandler,
+    Handler,
+    IncomingChannel,
+    PeerServer,
+    open_listeners,
+)
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.cluster.raft.messages import Message, from_wire
 from aspenfs.errors import (
@@ -100,6 +107,7 @@ class PeerNetwork:
         self._gathered: dict[int, PeerChannel] = {}  # channels whose messages wait for `flush`
         # Answers clients without a certificate (`admission.py`).
         self.strangers: UnauthenticatedHandler | None = None
+        self.clients: ClientHandler | None = None
         self.ports: list[int] = []  # listened on, while `run` runs
         self._incarnation, self._clock = incarnation, clock
         self._unreachable = unreachable

@@ -45,6 +45,8 @@ log = logging.getLogger(__name__)
 
 Handler = Callable[[int, Any], Awaitable[Any]]
 AtOnce = Callable[[int, Any, Callable[[Any], None]], None]  # without a task: see `seams.PeerCallbacks`
+# Admits a client mount, by its stream, its greeting and its host. Returns the connection, which has not run.
+ClientHandler = Callable[[TlsStream, bytes, str], Awaitable[PeerChannel]]
 
 _LINES_MAX, _LINES_S = 20, 10  # at most so many log lines about refused clients in so many seconds
 
@@ -57,6 +59,9 @@ class ServerOwner(Protocol):
 
     @property
     def handlers_at_once(self) -> Mapping[str, AtOnce]: ...
+
+    @property
+    def clients(self) -> ClientHandler | None: ...
 
     def server_context(self) -> ssl.SSLContext: ...
 
@@ -227,8 +232,10 @@ class PeerServer:
             del self._strangers[stranger]
             if channel is None:
                 stream.close()
-        if channel is not None:
+        if isinstance(channel, IncomingChannel):
             await self._serve(channel, address)
+        elif channel is not None:
+            await channel.run()
         elif cause:
             self._tell(address, "it was crowded out" if stranger.crowded_out else cause)
 
@@ -249,8 +256,8 @@ class PeerServer:
 
     async def _meet(
         self, stream: TlsStream, stranger: _UnauthenticatedClient
-    ) -> tuple[IncomingChannel | None, str]:
-        """Runs the handshake and greeting. Returns a member's connection, or None and the cause of failure.
+    ) -> tuple[PeerChannel | None, str]:
+        """Runs the handshake and greeting. Returns the connection, or None and the cause of failure.
 
         The cause is "" for a client without a certificate that got its answer.
         """
@@ -271,7 +278,7 @@ class PeerServer:
             await stream.send([frames.encode_refusal(refusal)])
         return None, str(refusal)
 
-    async def _greeted(self, stream: TlsStream, stranger: _UnauthenticatedClient) -> IncomingChannel | None:
+    async def _greeted(self, stream: TlsStream, stranger: _UnauthenticatedClient) -> PeerChannel | None:
         received = await stream.receive(PEER_GREETING_BYTES_MAX)
         kind, payload = frames.split(received[0])
         if len(received) > 1:
@@ -280,6 +287,8 @@ class PeerServer:
         if certificate is None:
             # What it asks may need the leader and a commit.
             stranger.scope.deadline += 2 * PROPOSAL_TIMEOUT_MS / 1000
+            if kind == PeerFrameType.ATTACH and self._owner.clients is not None:
+                return await self._owner.clients(stream, bytes(payload), stranger.host)
             await stream.send([await self._owner.answer_unauthenticated(kind, bytes(payload), stranger.host)])
             return None
         name = ca.name_of(certificate)

@@ -14,10 +14,7 @@ of a backup cannot reconstruct a ticket:
 request, with the same key, if it missed the answer. A row is deleted TICKET_KEPT_S after its expiry.
 """
 
-import base64
-import binascii
 import hashlib
-import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -26,7 +23,7 @@ import msgpack
 from aspenfs.cluster.peers import addresses as peer_addresses
 from aspenfs.cluster.peers.ca import FINGERPRINT_BYTES
 from aspenfs.errors import InvalidArgument, TicketMalformed
-from aspenfs.host import identity
+from aspenfs.host import identity, pasted_text
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -46,10 +43,6 @@ PREFIX_END: Final = prefix_end(PREFIX)
 TEXT_PREFIX: Final = "aspen1-"
 SECRET_BYTES: Final = 20  # 160 bits: guessing is hopeless even at the speed of the hash
 
-_CHECKSUM_BYTES = 4
-_TEXT_MAX = 4096
-_TEXT_BEGIN = re.compile(r"\W*".join(TEXT_PREFIX[:-1]) + r"\W*?-", re.ASCII)
-_TEXT_PIECE = re.compile(r"[\w-]+", re.ASCII)
 _NS_PER_S = 1_000_000_000
 _ADVICE = "make a new one with `aspen ticket create` on a node of the cluster"
 
@@ -71,8 +64,7 @@ class JoinTicket(NamedTuple):
     expires_s: int  # since the epoch
 
     def encode(self) -> str:
-        packed = msgpack.packb(tuple(self))
-        return TEXT_PREFIX + base64.urlsafe_b64encode(packed + _checksum(packed)).rstrip(b"=").decode("ascii")
+        return pasted_text.encode(TEXT_PREFIX, msgpack.packb(tuple(self)))
 
     @property
     def hash(self) -> bytes:
@@ -107,26 +99,13 @@ def decode(text: str) -> JoinTicket:
     It tolerates quotes, the rest of the line that `aspen ticket create` prints, and line breaks inside the
     ticket.
     """
-    begin = _TEXT_BEGIN.search(text)
-    if begin is None:
-        raise TicketMalformed(f"no join ticket: one begins with {TEXT_PREFIX}")
-    body = ""
-    for piece in _TEXT_PIECE.finditer(text, begin.end()):
-        body += piece[0]
-        if len(body) > _TEXT_MAX:
-            break
-        if (packed := _verify_checksum(body)) is not None:  # its checksum tells where a ticket ends
-            return _unpack_ticket(packed)
-    raise TicketMalformed("the join ticket is damaged or cut off: copy it again, all of it")
-
-
-def _verify_checksum(body: str) -> bytes | None:
     try:
-        data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
-    except binascii.Error:
-        return None
-    packed, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
-    return packed if _checksum(packed) == checksum else None
+        packed = pasted_text.find(TEXT_PREFIX, text)
+    except ValueError:
+        raise TicketMalformed("the join ticket is damaged or cut off: copy it again, all of it") from None
+    if packed is None:
+        raise TicketMalformed(f"no join ticket: one begins with {TEXT_PREFIX}")
+    return _unpack_ticket(packed)
 
 
 def _unpack_ticket(packed: bytes) -> JoinTicket:
@@ -156,10 +135,6 @@ def _validate_fields(value: Any) -> JoinTicket:
     identity.check_name(cluster_name)
     peer_addresses.parse_all(addresses)
     return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s)
-
-
-def _checksum(packed: bytes) -> bytes:
-    return hashlib.sha256(packed).digest()[:_CHECKSUM_BYTES]
 
 
 # --- what the cluster knows ---

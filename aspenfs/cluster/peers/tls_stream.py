@@ -17,16 +17,18 @@ import errno
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
-from cryptography import x509
 
-from aspenfs.cluster.peers import ca
-from aspenfs.cluster.peers.credentials import ALPN
 from aspenfs.errors import ProtocolError
 from aspenfs.host import polling
 
+if TYPE_CHECKING:
+    from cryptography import x509
+
+ALPN: Final = "aspen/1"
+_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which Python's ssl does not name
 _PIECE: Final = 256 * 1024  # encrypted, or taken from the socket, at a time
 _BUFFER: Final = 64 * 1024  # of decrypted bytes; a longer frame gets a buffer of its own
 _HEADER: Final = 4
@@ -34,6 +36,16 @@ _HEADER: Final = 4
 
 class Broken(Exception):
     """The connection has failed or was closed. The message gives the reason in readable form."""
+
+
+def strict_context(context: ssl.SSLContext, authorities: bytes) -> ssl.SSLContext:
+    """Sets a context up for `TlsStream`, and returns it. It trusts the concatenated DER certificates."""
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.verify_flags |= ssl.VERIFY_X509_STRICT | _NO_CHECK_TIME  # `ca.check_time` does that
+    context.set_alpn_protocols([ALPN])
+    if authorities:
+        context.load_verify_locations(cadata=authorities)
+    return context
 
 
 class TlsStream:
@@ -76,17 +88,25 @@ class TlsStream:
         if self._tls.selected_alpn_protocol() != ALPN:
             raise Broken(f"it does not speak {ALPN}")
 
-    def peer_certificate(self, now_ns: int, where: str) -> x509.Certificate | None:
+    def peer_certificate(self, now_ns: int, where: str) -> "x509.Certificate | None":
         """Returns the peer's certificate, or None. Raises PeerRefused if it has expired (`ca.check_time`).
 
         Its signature was verified only if the TLS context requires that.
         """
+        from cryptography import x509  # imported late: a client mount does without its 16 MiB
+
+        from aspenfs.cluster.peers import ca
+
         der = self._tls.getpeercert(binary_form=True)
         if not der:
             return None
         certificate = x509.load_der_x509_certificate(der)
         ca.check_time(certificate, now_ns, where)
         return certificate
+
+    def peer_expires_s(self) -> float:
+        """Returns when the peer's verified certificate expires, in seconds since the epoch."""
+        return ssl.cert_time_to_seconds(str((self._tls.getpeercert() or {})["notAfter"]))
 
     # --- sending ---
 

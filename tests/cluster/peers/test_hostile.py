@@ -21,8 +21,9 @@ from hypothesis import strategies as st
 
 from aspenfs.cluster.peers import ca, credentials, frames
 from aspenfs.cluster.peers.ca import ClusterCa, NodeName
-from aspenfs.cluster.peers.credentials import ALPN, NodeCredentials
+from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType, PeerHello
+from aspenfs.cluster.peers.tls_stream import ALPN
 from aspenfs.cluster.raft.messages import Message
 from aspenfs.limits import (
     PEER_FRAME_BYTES_MAX,

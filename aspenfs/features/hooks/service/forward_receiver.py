@@ -17,7 +17,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.peers import addresses, ca, credentials
-from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
+from aspenfs.cluster.peers.tls_stream import ALPN, Broken, TlsStream
 from aspenfs.control import protocol as control_protocol
 from aspenfs.events.core.envelope import StreamEvent, from_envelope
 from aspenfs.features.hooks.core import rows
@@ -167,7 +167,7 @@ class ForwardReceiver:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_3, ssl.CERT_REQUIRED
             context.num_tickets = 0
-            context.set_alpn_protocols([credentials.ALPN])
+            context.set_alpn_protocols([ALPN])
             context.load_cert_chain(own, own.with_name(identity.NODE_KEY_FILE))
             if trusted:
                 context.load_verify_locations(cadata=trusted.decode())

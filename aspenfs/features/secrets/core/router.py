@@ -45,6 +45,7 @@ class CallerCredentials(NamedTuple):
     gid: int | None = None
     pid: int | None = None
     remote: str = ""
+    client: str = ""  # the name of the client mount whose token this is
 
 
 class SecretsCore:
@@ -142,9 +143,12 @@ class SecretsCore:
             return response
 
     def _entry(
-        self, who: CallerCredentials | CallerIdentity, operation: SecretsOperation, shown: str
+        self, who: CallerCredentials, operation: SecretsOperation, shown: str, token: str = ""
     ) -> AuditScope:
-        access = AuditRecord(operation, shown, uid=who.uid, gid=who.gid, pid=who.pid, remote=who.remote)
+        _, uid, gid, pid, remote, client = who
+        access = AuditRecord(
+            operation, shown, uid=uid, gid=gid, pid=pid, token=token, remote=remote, client=client
+        )
         return AuditScope(self.audit, lambda: self.store.revision, access)
 
     async def _answer_sealed(
@@ -209,10 +213,11 @@ class SecretsCore:
         await self.seal.prepare()
         opened = self.opened()
         identity, hashed = await self._identify(opened, caller), await opened.path_hashes.load()
+        who = caller._replace(uid=identity.uid, gid=identity.gid, pid=identity.pid)
         authorizer = Authorizer(
             identity,
             await opened.policies.acl(identity),
-            lambda operation, path: self._entry(identity, operation, hashed(path)),
+            lambda operation, path: self._entry(who, operation, hashed(path), identity.token),
             partial(self.request, caller, barrier=False),  # the VFS has waited for the store
         )
         return self._authorizers.keep(caller, authorizer, revision)

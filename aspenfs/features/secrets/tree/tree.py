@@ -63,7 +63,7 @@ class SecretsTree(Tree):
     `EngineView`.
 
     `makes` holds the view factories by (parent directory, mount type). The directory is "" for secrets/
-    itself, and the type of KV version 1 is `kv-v1`.
+    itself, and the type of KV version 1 is `kv-v1`. With `client`, every caller has those credentials.
     """
 
     name = "secrets"
@@ -80,7 +80,9 @@ class SecretsTree(Tree):
         makes: Mapping[tuple[str, str], ViewFactory],
         usage: Callable[[], Usage],
         table: Tables = plain_table,
+        client: CallerCredentials | None = None,
     ) -> None:
+        self._client = client
         self.core, self._makes, self._usage, self._table = core, makes, usage, table
         # All users share the root's inode.
         self._inodes = InodeTable(UserPath("", 0, 0), lambda place: place if place.path else None)
@@ -91,6 +93,14 @@ class SecretsTree(Tree):
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
+
+    def for_client(self, client: CallerCredentials) -> "SecretsTree":
+        """Returns a tree for one client mount. It shares no inode and no open file with this one."""
+        return SecretsTree(self.core, self._makes, self._usage, client=client)
+
+    def inode_at(self, place: UserPath) -> int:
+        """Returns the inode of a path without looking at what is there; `describe` is its inverse."""
+        return self._inodes.number(place)
 
     # --- paths ---
 
@@ -105,7 +115,7 @@ class SecretsTree(Tree):
     async def _at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
         """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
         area, below = await self._area(place.path)
-        caller = CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)
+        caller = self._client or CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)
         if area is self._system:
             return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
         return area, await self.core.authorizer(caller), below

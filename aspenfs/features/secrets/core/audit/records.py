@@ -50,6 +50,7 @@ class AuditRecord(NamedTuple):
     pid: int | None = None
     token: str = ""
     remote: str = ""
+    client: str = ""  # the name of a client mount
 
 
 class Audit(Protocol):

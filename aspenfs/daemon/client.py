@@ -1,0 +1,279 @@
+"""The daemon of a client mount: FUSE and `vfs/` as on a member, over trees whose calls go to a member.
+
+It has no state on disk. Its directory holds only the sockets, the pid files and the log.
+"""
+
+import gc
+import logging
+import mmap
+import os
+import resource
+import signal
+import time
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.control.server import ControlServer
+from aspenfs.daemon.cache_expiry import TICK_S
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.readiness import MountCallbacks
+from aspenfs.daemon.takeover import Takeover
+from aspenfs.daemon.tasks import pause
+from aspenfs.features.exports.core.export import TREES, Export
+from aspenfs.features.exports.service.link import WAIT_S, MemberLink
+from aspenfs.features.exports.tree.remote import RemoteExport
+from aspenfs.features.exports.tree.tree import RemoteTree
+from aspenfs.fuse import handshake, tap
+from aspenfs.fuse.extra_requests import ExtraRequests
+from aspenfs.fuse.locks import lock_calls
+from aspenfs.fuse.loop import SPIN_US
+from aspenfs.fuse.notifier import Notifier
+from aspenfs.fuse.operations import AttributeOverrides, Operations
+from aspenfs.fuse.raw import RawCalls
+from aspenfs.fuse.session import serve
+from aspenfs.host import installation_guard, installed
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.periodic import repeat
+from aspenfs.vfs.coherence import Coherence
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.ledger import plain_table
+
+log = logging.getLogger(__name__)
+
+_FIRST_S: Final = 10.0  # for which a new mount looks for a member, as while the network comes up at a boot
+_LAST_CALLS_S: Final = 12.0  # for the writes that are on their way when the daemon ends
+_SWEEP_S: Final = 0.5
+_LOSS_WARNING_S: Final = 3600.0
+_FLAGS: Final = (
+    handshake.PARALLEL_DIROPS | handshake.CACHE_SYMLINKS | handshake.DIRECT_IO_ALLOW_MMAP
+    | handshake.POSIX_LOCKS | handshake.FLOCK_LOCKS
+)  # fmt: skip
+
+
+class Client:
+    """All parts of one client mount. Must be constructed inside the trio loop that runs it."""
+
+    def __init__(self, options: MountOptions, directory: StateDirectory, takeover: Takeover | None) -> None:
+        assert options.client is not None
+        self._options, self._directory, self._takeover = options, directory, takeover
+        self._ledger = None if takeover is None else takeover.ledger
+        table = plain_table if self._ledger is None else self._ledger.table
+        self._facts = table("client")
+        self._link = MemberLink(Path(options.client), self._facts)
+        self._notifier = Notifier(invalidate_inodes=tap.drop_inodes)
+        self._overrides = AttributeOverrides(**options.overrides)
+        coherence = Coherence(
+            self._link, options.consistency, self._notifier, pause, has_network=True, table=table
+        )
+        self._filesystem = filesystem = FileSystem(
+            (),
+            time.time_ns(),
+            coherence,
+            trio.lowlevel.checkpoint,
+            page_bytes=mmap.PAGESIZE,
+            ledger=self._ledger,
+        )
+        self._notifier.track(lambda: [ROOT_INODE, *filesystem.inodes.known], filesystem.inodes.knows)
+        self._stop = trio.Event()
+        self._is_kept = takeover is not None and takeover.is_successor
+        self._is_unmounting = self._is_unmounted = False
+
+    async def run(self, progress: MountCallbacks) -> None:
+        """Serves until unmounted, stopped by a signal, or asked to hand over."""
+        options, takeover, filesystem, link = self._options, self._takeover, self._filesystem, self._link
+        remote = self._remote = self._add_trees(await self._first_export())
+        async with trio.open_nursery() as nursery:
+            if takeover is not None and takeover.is_successor:
+                filesystem.take_over(takeover.generation, is_behind=False)
+            nursery.start_soon(link.run, remote, lambda: bool(remote.files.by_number))
+            if options.subtree != "/":
+                await filesystem.inodes.use_subtree(os.fsencode(options.subtree))
+            control = ControlServer(self._status, {"sync": Command(self._sync)}, release=installed.release())
+            await nursery.start(control.serve, str(self._directory.control_socket))
+            nursery.start_soon(repeat, TICK_S, self._tick)
+            nursery.start_soon(repeat, _SWEEP_S, self._sweep)
+            nursery.start_soon(self._signals)
+            if takeover is not None:
+                nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
+                takeover.begin_serving()
+            gc.freeze()
+            operations = Operations(filesystem, self._overrides)
+            calls = {**ExtraRequests(operations).handlers(), **lock_calls(filesystem)}
+            initialised = handshake.Handshake(_FLAGS, unwanted=handshake.ASYNC_DIO).initialised
+            try:
+                stays = await serve(
+                    operations,
+                    RawCalls(calls, initialised, endless=operations.endless),
+                    options.mountpoint,
+                    options.fuse_options(),
+                    spin_us=SPIN_US if options.spin_us is None else options.spin_us,
+                    no_spin=lambda: link.is_busy,
+                    notifier=self._notifier,
+                    ready=partial(self._mounted, progress),
+                    stop=self._stop,
+                    keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
+                )
+            finally:
+                if self._is_unmounted or not self._is_kept:
+                    progress.unmounted()
+            await self._finish(hands_over=stays)
+            nursery.cancel_scope.cancel()
+        if takeover is not None and stays:
+            filesystem.hand_over()
+            takeover.handed_over()
+
+    async def _first_export(self) -> Export:
+        """Connects, unless this is a successor, whose programs must not wait for that to use the mount."""
+        link, end_s = self._link, trio.current_time() + _FIRST_S
+        while "export" not in self._facts:
+            if await link.connect():
+                assert link.attached is not None
+                self._facts["export"] = link.attached.export
+            elif link.refusal is not None:
+                raise errors.AccessDenied(": ".join(self._refused()))
+            elif trio.current_time() > end_s:
+                raise errors.PeerUnreachable(": ".join(self._disconnected()))
+            else:
+                await trio.sleep(0.5)
+        return Export.from_fields(self._facts["export"])
+
+    def _add_trees(self, export: Export) -> RemoteExport:
+        options, takeover = self._options, self._takeover
+        owner = (
+            os.geteuid() if options.uid is None else options.uid,
+            os.getegid() if options.gid is None else options.gid,
+        )
+        after_crash = takeover is not None and takeover.follows_crash
+        remote = RemoteExport(self._link, self._filesystem, export, owner, after_crash=after_crash)
+        # A tree that was shown once stays, since the kernel may have its inodes.
+        self._facts["trees"] = indexes = sorted(
+            {*self._facts.get("trees", ()), *(one.tree for one in export.paths)}
+        )
+        for index in indexes:
+            self._filesystem.add_tree(partial(RemoteTree, index, remote, time.time_ns()))
+        return remote
+
+    def _mounted(self, progress: MountCallbacks) -> None:
+        progress.mounted()
+        self._is_kept = self._takeover is not None
+        progress.ready({"ready": True})
+
+    async def _tick(self) -> None:
+        self._filesystem.coherence.tick()
+        self._filesystem.paths.tick()
+        if (attached := self._link.attached) is not None and attached.export != self._facts["export"]:
+            self._facts["export"] = attached.export
+
+    async def _sweep(self) -> None:
+        self._remote.sweep()
+
+    async def _sync(self, call: Call) -> int:
+        await self._filesystem.sync()
+        return 0
+
+    # --- ending ---
+
+    def _stays(self) -> bool:
+        return self._is_kept and not self._is_unmounting
+
+    def _ending(self) -> None:
+        self._is_unmounted = True
+
+    def _keeper_gone(self) -> None:
+        if self._options.foreground:  # whoever runs the keeper takes the service for ended
+            self._stop.set()
+
+    async def _signals(self) -> None:
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
+            async for number in received:
+                log.info("stopping signal=%s", signal.Signals(number).name)
+                self._is_unmounting = True
+                if self._takeover is not None:
+                    self._takeover.stopping()
+                self._stop.set()
+
+    async def _finish(self, *, hands_over: bool) -> None:
+        """Waits for the writes that are on their way. For a successor the session stays at the member."""
+        with trio.move_on_after(_LAST_CALLS_S):
+            while self._link.is_busy and (hands_over or self._link.is_connected):
+                await pause()
+            if not hands_over:
+                await self._link.detach()
+        for file in self._remote.files.by_number.values():
+            if hands_over and file.changed_by > max(file.accepted_by, file.synced_by):
+                file.lose_changes()
+
+    # --- status ---
+
+    def _refused(self) -> tuple[str, str]:
+        known = self._link.credentials
+        return (
+            f"the cluster refuses the client {known.client}: {self._link.refusal}",
+            f"on a member, `aspen client add {known.export} {known.client}` prints a new line to run here",
+        )
+
+    def _disconnected(self) -> tuple[str, str]:
+        causes = "; ".join(f"{address}: {cause}" for address, cause in self._link.failures.items())
+        return (
+            f"no member admits this client ({causes or 'it is trying the first one'})",
+            "run `aspen status` on a member, and check that this host reaches that port",
+        )
+
+    def _status(self) -> Mapping[str, Any]:
+        link, remote, options = self._link, self._remote, self._options
+        problems, warnings = [], [] if self._takeover is None else list(self._takeover.warnings())
+        if link.refusal is not None:
+            problems.append(self._refused())
+        elif not link.is_connected:
+            cause, advice = self._disconnected()
+            problems.append(
+                (cause, f"{advice}; it keeps trying, and calls fail after {WAIT_S:g} s without one")
+            )
+        losses, lost_at_s = remote.files.losses, remote.files.lost_at_s
+        if lost_at_s is not None and link.now_s() - lost_at_s < _LOSS_WARNING_S:
+            cause = (
+                f"lost with a member: unsynced changes of {losses['files']} files, locks of {losses['locks']}"
+            )
+            advice = f"their programs get EIO; {self._directory.log} has the inodes; shown for an hour"
+            warnings.append((cause, advice))
+        if new := [TREES[path.tree] for path in remote.export.paths if path.tree not in remote.tables]:
+            warnings.append(
+                (f"the export has {new[0]}/ now, which this mount does not show", "run `aspen restart`")
+            )
+        installation = installation_guard.pinned()
+        return {
+            "name": link.credentials.cluster,
+            "pid": os.getpid(),
+            "installation": installation.digest if installation else "",
+            "mountpoint": options.mountpoint,
+            "subtree": options.subtree,
+            "problems": [{"cause": cause, "advice": advice} for cause, advice in problems],
+            "warnings": [{"cause": cause, "advice": advice} for cause, advice in warnings],
+            "client": {
+                "name": link.attached.client if link.attached else link.credentials.client,
+                "export": remote.export.described(),
+                "connected": link.is_connected,
+                "member": link.attached.member if link.attached and link.is_connected else None,
+                "address": link.address if link.is_connected else None,
+                "seconds": round(link.now_s() - link.since_s),
+                "addresses": list(link.credentials.addresses),
+            },
+            "figures": {
+                "calls_total": link.call_count,
+                "connections_total": link.connection_count,
+                "lost_files_total": losses["files"],
+                "lost_locks_total": losses["locks"],
+                "handles": len(self._filesystem.handles),
+                "inodes_known": len(self._filesystem.inodes.known),
+                "invalidations_pending": self._notifier.statistics().pending,
+                "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+                **(self._takeover.figures() if self._takeover else {}),
+            },
+        }

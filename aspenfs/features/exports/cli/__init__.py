@@ -1,0 +1,1 @@
+"""The commands `aspen export` and `aspen client`."""

@@ -1,0 +1,187 @@
+"""`aspen client`: adds, lists, revokes and evicts the clients of exports."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import click
+
+from aspenfs.cluster.peers import addresses
+from aspenfs.console.amounts import Duration
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_duration, print_json, utc
+from aspenfs.console.table import print_table
+
+F = TypeVar("F", bound=Callable[..., Any])
+LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
+
+
+def line_options(command: F) -> F:
+    """Adds the options for a new client's credentials."""
+    ttl = click.option(
+        "--ttl",
+        "ttl_ms",
+        type=Duration("ttl", allows_zero=False),
+        default="32d",
+        show_default=True,
+        help="The token ends when it was not used for this long.",
+    )
+    pinned = click.option(
+        "--address",
+        "pinned",
+        metavar="HOST:PORT",
+        multiple=True,
+        help="Use only these members, in this order. Default: any member.",
+    )
+    quiet = click.option("-q", "--quiet", is_flag=True, help="Print the credentials alone.")
+    return ttl(pinned(quiet(command)))
+
+
+def line_params(client: str, ttl_ms: int, pinned: tuple[str, ...]) -> dict[str, Any]:
+    return {"client": client, "ttl_s": -(-ttl_ms // 1000), "addresses": list(pinned)}
+
+
+def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool) -> None:
+    """Prints the line that mounts an export. `echo` is built into the shell, so ps(1) shows no token."""
+    command = f"echo {made['credentials']} | aspen attach /mnt/{export}"
+    if as_json:
+        print_json(
+            {name: made[name] for name in made if name not in ("began", "has_locks")} | {"command": command}
+        )
+    elif quiet:
+        click.echo(made["credentials"])
+    else:
+        unused = format_duration(made["ttl_s"])
+        click.echo(f"on the host of the client {made['client']} run this line; it is shown only now:")
+        click.echo(f"  {command}")
+        click.echo(
+            f"its token ends after {unused} without use, or with: aspen client revoke {made['client']}"
+        )
+    if made["began"]:
+        click.echo(f"note: this node listens from now on, and is found at {made['addresses'][0]}", err=True)
+    if not made["has_locks"]:
+        click.echo(
+            "note: locks on clients fail with ENOLCK until this node is unmounted and mounted again", err=True
+        )
+    if not quiet and all(addresses.parse(address).is_loopback for address in made["addresses"]):
+        click.echo(
+            "note: it works on this host alone, since the members have only loopback addresses", err=True
+        )
+
+
+@click.group(
+    epilog="""\b
+Try:
+  aspen client add builds ci-2     prints the line to run on that host
+  aspen client list
+  aspen client revoke ci-2
+"""
+)
+def client() -> None:
+    """A client mounts an export with a token, and has no copy of the data and no key of the cluster."""
+
+
+@client.command(epilog=f"With --json: {{{LINE_JSON}}}.\n\n{EXIT_CODES_HELP}")
+@click.argument("export")
+@click.argument("name")
+@line_options
+@json_option
+@click.pass_obj
+def add(
+    settings: GlobalOptions,
+    export: str,
+    name: str,
+    ttl_ms: int,
+    pinned: tuple[str, ...],
+    quiet: bool,
+    as_json: bool,
+) -> None:
+    """Make a token for the client NAME, and print the line that mounts EXPORT with it.
+
+    Several hosts may run the same line. They then have one name, and are revoked together.
+    """
+    with failures(), settings.client() as control:
+        made = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned)).result
+    print_line(made, export, quiet=quiet, as_json=as_json)
+
+
+def _session_json(session: Mapping[str, Any]) -> dict[str, Any]:
+    since = utc(session["since_ns"]) if session["since_ns"] else None
+    return {name: value for name, value in session.items() if name != "since_ns"} | {"since": since}
+
+
+def _warn_silent(found: Mapping[str, Any]) -> None:
+    if found["silent"]:
+        click.echo(
+            f"warning: no answer from {', '.join(found['silent'])}, whose clients are left out", err=True
+        )
+
+
+@client.command(
+    "list",
+    epilog=f"""\b
+With --json: {{"clients": [{{"name", "export", "accessor", "expires"}}], "silent": [MEMBER],
+"sessions": [{{"id", "client", "export", "member", "connected", "address", "host", "release",
+"since", "calls", "open_files"}}]}}. "host" and "release" are what the client says of itself.
+
+{EXIT_CODES_HELP}""",
+)
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, as_json: bool) -> None:
+    """List the clients, and where each one is connected."""
+    with failures(), settings.client() as control:
+        found = control.call("client.list").result
+    if as_json:
+        print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
+        return
+    rows = [
+        (
+            *(one["client"] or "?", one["export"] or "?", "connected" if one["connected"] else "away"),
+            *(one["member"], one["host"] or "-", one["address"] or "-", str(one["open_files"]), one["id"]),
+        )
+        for one in found["sessions"]
+    ]
+    connected = {session["client"] for session in found["sessions"]}
+    rows += [
+        (one["name"], one["export"], "not connected" if one["expires"] else "token ended", *"-----")
+        for one in found["clients"]
+        if one["name"] not in connected
+    ]
+    head = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
+    print_table(head, sorted(rows), empty="no clients: aspen export create makes the first one")
+    _warn_silent(found)
+
+
+@client.command(epilog=EXIT_CODES_HELP)
+@click.argument("name")
+@json_option
+@click.pass_obj
+def revoke(settings: GlobalOptions, name: str, as_json: bool) -> None:
+    """Revoke the token of the client NAME. Within seconds every member refuses it."""
+    with failures(), settings.client() as control:
+        control.call("client.revoke", name=name)
+    if as_json:
+        print_json({"name": name})
+    else:
+        click.echo(f"{name} is revoked")
+
+
+@client.command(epilog=EXIT_CODES_HELP)
+@click.argument("which", metavar="NAME|SESSION")
+@json_option
+@click.pass_obj
+def evict(settings: GlobalOptions, which: str, as_json: bool) -> None:
+    """End a client's session, which frees its locks.
+
+    Its token stays valid, so it connects again at once. To keep it out, use `aspen client revoke`.
+    """
+    with failures(), settings.client() as control:
+        found = control.call("client.evict", name=which).result
+    _warn_silent(found)
+    if not found["sessions"]:
+        raise Failure(f"{which} has no session", advice="`aspen client list` shows them", name="NotFound")
+    if as_json:
+        print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
+        return
+    for session in found["sessions"]:
+        click.echo(f"session {session['id']} of {session['client']} at {session['member']} is ended")

@@ -1,0 +1,1 @@
+"""What an export is, the credentials of its clients, and the messages between a client and a member."""

@@ -1,0 +1,58 @@
+"""The credentials of a client: all that it needs to find a member, to recognise it, and to be admitted.
+
+They are one word (`host/pasted_text.py`), which holds a msgpack array of the fields. It has no key of the
+cluster, but its token is a secret.
+"""
+
+import hashlib
+from typing import Final, NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.host import pasted_text
+
+PREFIX: Final = "aspenclient1-"
+ADDRESSES_MAX: Final = 16  # that a client remembers
+
+
+class ClientCredentials(NamedTuple):
+    """`fingerprints` are those of the cluster's CAs. With `is_pinned`, the client tries the `addresses` in
+    their order and learns no others.
+    """
+
+    cluster: str
+    export: str
+    client: str
+    token: str
+    addresses: tuple[str, ...]
+    fingerprints: tuple[bytes, ...]
+    is_pinned: bool = False
+
+    def __repr__(self) -> str:
+        return f"<credentials of {self.client}>"
+
+    def encode(self) -> str:
+        return pasted_text.encode(PREFIX, msgpack.packb(tuple(self)))
+
+
+def fingerprint(certificate: bytes) -> bytes:
+    """Returns the SHA-256 of a certificate in DER."""
+    return hashlib.sha256(certificate).digest()
+
+
+def decode(saved: bytes) -> ClientCredentials:
+    """Finds the credentials in a file or in pasted text, which may be UTF-16. Raises InvalidArgument."""
+    try:
+        packed = pasted_text.find(PREFIX, saved.replace(b"\0", b"").decode("ascii", errors="replace"))
+        if packed is None:
+            raise errors.InvalidArgument(
+                f"these are no credentials of a client, which begin with {PREFIX}: `aspen export create` and "
+                "`aspen client add` on a member print them"
+            )
+        match msgpack.unpackb(packed, use_list=False):
+            case (str(), str(), str(), str(), (str(), *_), (bytes(), *_), bool(), *_) as fields:
+                return ClientCredentials(*fields[: len(ClientCredentials._fields)])
+    except (ValueError, msgpack.exceptions.UnpackException):
+        pass
+    raise errors.InvalidArgument("the credentials are damaged or cut off: copy them again, all of them")

@@ -1,0 +1,94 @@
+"""An export: the subtrees that its clients reach, and the user as whom they act."""
+
+import re
+import zlib
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.limits import NAME_BYTES_MAX
+
+TREES: Final = ("files", "kv", "secrets")  # a tree's index is a part of inode numbers on the wire
+FILES, KV, SECRETS = range(len(TREES))
+PATHS_MAX: Final = 64  # of one export
+PATH_BYTES_MAX: Final = 1024
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+
+
+class ExportPath(NamedTuple):
+    """One exported subtree. `path` is relative to the top of a mount: b"files/builds"."""
+
+    path: bytes
+    is_writable: bool
+
+    @property
+    def tree(self) -> int:
+        return TREES.index(self.path.partition(b"/")[0].decode())
+
+    @property
+    def names(self) -> list[bytes]:
+        """The names that lead from the root of its tree to the subtree."""
+        return self.path.split(b"/")[1:]
+
+    @property
+    def id(self) -> bytes:
+        """Four bytes that stand for the path in tickets. They stay the same when other paths are added."""
+        return zlib.crc32(self.path).to_bytes(4, "big")
+
+    def __str__(self) -> str:
+        return self.path.decode(errors="backslashreplace")
+
+
+class Export(NamedTuple):
+    name: str
+    paths: tuple[ExportPath, ...]
+    uid: int
+    gid: int
+
+    @classmethod
+    def from_fields(cls, fields: Any) -> "Export":
+        """Rebuilds an export from its msgpack form. A later release may append fields."""
+        name, paths, uid, gid, *_ = fields
+        return cls(name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid)
+
+    @property
+    def is_writable(self) -> bool:
+        return any(path.is_writable for path in self.paths)
+
+    def described(self) -> dict[str, Any]:
+        """Returns the export as `aspen export list --json` shows it."""
+        paths = [{"path": str(path), "read_only": not path.is_writable} for path in self.paths]
+        return {"name": self.name, "paths": paths, "uid": self.uid, "gid": self.gid}
+
+
+def check_name(name: object, of: str) -> str:
+    """Returns the name of an export or a client. Raises InvalidArgument if it is not valid."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise errors.InvalidArgument(
+            f"{name!r:.80} cannot be the name of {of}: use up to 63 small letters, digits and . _ -"
+        )
+    return name
+
+
+def check_paths(paths: Sequence[ExportPath]) -> tuple[ExportPath, ...]:
+    """Returns the paths of a new export without surplus slashes. Raises InvalidArgument unless they are
+    distinct subtrees of the trees that can be exported.
+    """
+    if not 0 < len(paths) <= PATHS_MAX:
+        raise errors.InvalidArgument(f"an export has 1 to {PATHS_MAX} paths")
+    found: list[ExportPath] = []
+    for given in paths:
+        names = [name for name in given.path.split(b"/") if name not in (b"", b".")]
+        path = given._replace(path=b"/".join(names))
+        if not names or names[0].decode(errors="replace") not in TREES:
+            advice = "; clients use git over HTTPS" if names[:1] == [b"forge"] else ""
+            raise errors.InvalidArgument(f"{given}: a path begins with files, kv or secrets{advice}")
+        is_long = len(path.path) > PATH_BYTES_MAX or max(map(len, names)) > NAME_BYTES_MAX
+        if is_long or b".." in names or b"\0" in path.path:
+            raise errors.InvalidArgument(f"{given}: a path has no '..', and {PATH_BYTES_MAX} bytes at most")
+        for other in found:
+            short, long = sorted((other.path + b"/", path.path + b"/"), key=len)
+            if long.startswith(short) or other.id == path.id:
+                raise errors.InvalidArgument(f"{other} and {path} overlap: put them into different exports")
+        found.append(path)
+    return tuple(found)

@@ -1,0 +1,232 @@
+"""The calls and notices between a client and a member, their limits, and the check of a call's arguments.
+
+docs/dev/design/clients.md describes them. The frames are those of `cluster/peers/frames.py`. A client is not
+trusted, so `check_call` accepts only what a kernel could have sent; a member is trusted.
+"""
+
+from collections.abc import Callable, Mapping
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.limits import KIB, MIB, NAME_BYTES_MAX, SESSION_TTL_MS, SYMLINK_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+
+MAGIC: Final = "aspen-client"
+VERSION: Final = 1
+ID_BYTES: Final = 16  # of a client's random id
+PATH_ID_BYTES: Final = 4  # `ExportPath.id`, which alone is the ticket of that subtree's root
+TREE_SHIFT: Final = 48  # an inode's number on the wire is its tree's index, and below that its `ino`
+
+SESSION_S: Final = SESSION_TTL_MS / 1000  # for which a silent client keeps its open files and locks
+CALLS_MAX: Final = 64  # of one client that are not answered yet, without those that wait for a lock
+LOCK_WAITS_MAX: Final = 1024
+CALL_BYTES_MAX: Final = 8 * MIB  # of those calls, and of what they read; the last one may pass it
+DATA_BYTES_MAX: Final = 1 * MIB  # of one read or write
+FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + 64 * KIB
+ITEMS_MAX: Final = 4096  # of an array in a call; a path has fewer names
+ENTRIES_MAX: Final = 256  # of one answer, which then takes a member about two milliseconds
+NAMES_MAX: Final = 2048  # of one page of a listing
+CONTENT_BYTES_MAX: Final = 64 * KIB  # of a file that comes with the answer to its open
+TICKET_BYTES_MAX: Final = 2 * KIB
+XATTR_PREFIX: Final = b"user."
+
+Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
+WireStep = tuple[int, bytes, int]  # a negative directory stands for the path whose id is its complement
+
+
+class Notice(IntEnum):
+    """The first item of a NOTICE frame, which a member sends unasked, in order with its answers."""
+
+    INODE = 1  # number, whether its data has changed too
+    NAME = 2  # number of the directory, name
+    EVERYTHING = 3
+    BOUND = 4  # number, ticket: the member has taken a ticket, and knows the inode by this number now
+    UNBOUND = 5  # number: the member sends no more notices about it
+    TICKET = 6  # number, its new ticket; empty if no ticket leads to it any more
+    CONTACT = 7  # addresses of the members, certificates of the CAs
+
+
+class Attach(NamedTuple):
+    """A client's greeting. `host` and `release` are its own words, for `aspen client list`."""
+
+    id: bytes
+    token: str
+    export: str
+    host: str
+    release: str
+
+
+class Attached(NamedTuple):
+    """A member's answer. `handles` are those that it still has of this client."""
+
+    member: str
+    client: str
+    export: Any
+    handles: tuple[int, ...]
+    addresses: tuple[str, ...]
+    authorities: tuple[bytes, ...]
+
+
+class Goodbye(NamedTuple):
+    """A member's last frame, if it ends a connection in order.
+
+    It has begun none of the unanswered calls, except those in `begun`. With `returns`, the session stays
+    and the member is back in a moment. Unless `synced` is None, only the changes through those handles are
+    committed.
+    """
+
+    cause: str
+    returns: bool
+    begun: tuple[int, ...]
+    synced: tuple[int, ...] | None
+
+
+_Check = Callable[[Any], bool]
+
+
+def _integer(least: int, end: int) -> _Check:
+    return lambda value: type(value) is int and least <= value < end
+
+
+def _bytes(most: int) -> _Check:
+    return lambda value: type(value) is bytes and len(value) <= most
+
+
+def _optional(check: _Check) -> _Check:
+    return lambda value: value is None or check(value)
+
+
+def _array(check: _Check, most: int) -> _Check:
+    return lambda value: type(value) is tuple and len(value) <= most and all(map(check, value))
+
+
+def _fields(*checks: _Check) -> _Check:
+    def check(value: Any) -> bool:
+        if type(value) is not tuple or len(value) != len(checks):
+            return False
+        for one, item in zip(checks, value, strict=True):  # noqa: SIM110 – every call passes here
+            if not one(item):
+                return False
+        return True
+
+    return check
+
+
+def _is_flag(value: Any) -> bool:
+    return type(value) is bool
+
+
+def _is_name(value: Any) -> bool:
+    if type(value) is not bytes or not 0 < len(value) <= NAME_BYTES_MAX:
+        return False
+    return value not in (b".", b"..") and b"/" not in value and b"\0" not in value
+
+
+def _is_target(value: Any) -> bool:
+    return type(value) is bytes and 0 < len(value) <= SYMLINK_BYTES_MAX and b"\0" not in value
+
+
+def _is_xattr(value: Any) -> bool:
+    return type(value) is bytes and 0 < len(value) <= NAME_BYTES_MAX and b"\0" not in value
+
+
+def _is_cursor(value: Any) -> bool:
+    return value is None or type(value) is int
+
+
+_U32, _U63, _U64 = _integer(0, 1 << 32), _integer(0, 1 << 63), _integer(0, 1 << 64)
+_I64, _MODE = _integer(-(1 << 63), 1 << 63), _integer(0, 0o10000)
+_INODE: Final = _fields(_U63, _bytes(TICKET_BYTES_MAX))
+_LOCK: Final = _fields(_U64, _is_flag, _is_flag, _U63, _U63, _U32)  # owner, flock, exclusive, start, end, pid
+_SETATTR: Final = _fields(*map(_optional, (_MODE, _U32, _U32, _U63, _I64, _I64, _I64)))
+_PATH: Final = _array(_fields(_I64, _is_name, _U63), ITEMS_MAX)
+_HANDLE: Final = _U63
+
+# The arguments of each call. The methods of `service/calls.py` have their names.
+_CALLS: Final[Mapping[str, _Check]] = {
+    "lookup": _fields(_INODE, _is_name),
+    "lookup_all": _fields(_INODE, _array(_is_name, ENTRIES_MAX)),
+    "listing": _fields(_INODE, _optional(_U64), _is_cursor),
+    "getattr": _fields(_INODE),
+    "setattr": _fields(_INODE, _SETATTR),
+    "readlink": _fields(_INODE),
+    "statfs": _fields(_optional(_INODE)),
+    "mknod": _fields(_INODE, _is_name, _integer(0, 1 << 16)),
+    "mkdir": _fields(_INODE, _is_name, _MODE),
+    "symlink": _fields(_INODE, _is_name, _is_target),
+    "link": _fields(_INODE, _INODE, _is_name),
+    "unlink": _fields(_INODE, _is_name),
+    "rmdir": _fields(_INODE, _is_name),
+    "rename": _fields(_INODE, _is_name, _INODE, _is_name, _U32),
+    "getxattr": _fields(_INODE, _is_xattr),
+    "listxattr": _fields(_INODE),
+    "setxattr": _fields(_INODE, _is_xattr, _bytes(XATTR_VALUE_BYTES_MAX)),
+    "removexattr": _fields(_INODE, _is_xattr),
+    "open": _fields(_INODE, _HANDLE, _U32, _is_flag),
+    "reopen": _fields(_INODE, _HANDLE, _U32),
+    "create": _fields(_INODE, _optional(_is_name), _HANDLE, _MODE, _U32),
+    "read": _fields(_HANDLE, _U63, _integer(0, DATA_BYTES_MAX + 1)),
+    "write": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
+    "write_behind": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
+    "allocate": _fields(_HANDLE, _U32, _U63, _U63),
+    "seek": _fields(_HANDLE, _U63, _U32),
+    "copy": _fields(_HANDLE, _U63, _HANDLE, _U63, _U63),
+    "flush": _fields(_HANDLE),
+    "fsync": _fields(_HANDLE, _is_flag),
+    "release": _fields(_HANDLE),
+    "lock": _fields(_HANDLE, _LOCK),
+    "wait_for_lock": _fields(_HANDLE, _LOCK),
+    "unlock": _fields(_HANDLE, _LOCK),
+    "test_lock": _fields(_HANDLE, _LOCK),
+    "close_locks": _fields(_HANDLE, _U64),
+    "forget": _fields(_array(_U63, ITEMS_MAX)),
+    "sync": _fields(),
+    "detach": _fields(),
+}
+# A client does not wait for these. So the member begins no later call before they have ended.
+ORDERED: Final = frozenset({"write_behind", "reopen", "release", "forget", "detach"})
+LOCK_WAIT: Final = "wait_for_lock"
+
+
+class WireCall(NamedTuple):
+    """A REQUEST frame. `path` has the cached names through which the system call may have come."""
+
+    number: int
+    name: str
+    arguments: tuple[Any, ...]
+    path: tuple[WireStep, ...]
+
+
+def check_call(value: Any) -> WireCall:
+    """Returns the call in a decoded frame. Raises ProtocolError if no kernel could have caused it."""
+    if type(value) is not tuple or len(value) != len(WireCall._fields):
+        raise errors.ProtocolError("a call is a number, a name, arguments and a path")
+    call = WireCall(*value)
+    if not _U63(call.number) or type(call.name) is not str or call.name not in _CALLS:
+        raise errors.ProtocolError("a call that this member does not know")
+    if not _CALLS[call.name](call.arguments) or not _PATH(call.path):
+        raise errors.ProtocolError(f"the call {call.name} has invalid arguments")
+    return call
+
+
+def weight(name: str, arguments: Any, frame_bytes: int) -> int:
+    """Returns what a call counts against CALL_BYTES_MAX."""
+    return frame_bytes + (int(arguments[2]) if name == "read" else 0)
+
+
+def check_attach(value: Any) -> Attach:
+    """Returns the greeting in a decoded frame. Raises ProtocolError, or NotSupported for another version."""
+    match value:
+        case (str(magic), tuple(versions), *rest) if magic == MAGIC:
+            if VERSION not in versions:
+                raise errors.NotSupported("this member speaks another protocol: upgrade the older of the two")
+            match rest:
+                case [bytes(id_), str(token), str(export), str(host), str(release), *_] if (
+                    len(id_) == ID_BYTES
+                ):
+                    return Attach(id_, token, export, _printable(host), _printable(release))
+    raise errors.ProtocolError("not the greeting of a client")
+
+
+def _printable(text: str) -> str:
+    return "".join(character if "!" <= character <= "~" else "?" for character in text[:64])

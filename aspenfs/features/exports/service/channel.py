@@ -1,0 +1,246 @@
+"""The member's end of one client's connection: takes calls within their limits, and runs them in turn.
+
+One call of a connection begins in each turn of the loop, so a client with many waiting calls slows the others
+no more than one with a single call. Calls run to their end when the connection breaks, because a change that
+is cancelled halfway would be reported to nobody.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import frames
+from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
+from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.cluster.peers.tls_stream import TlsStream
+from aspenfs.features.exports.core import protocol
+from aspenfs.features.exports.core.protocol import Attach, Goodbye, WireCall
+from aspenfs.features.exports.service.calls import ChangedSteps, ClientCall, Cursors
+from aspenfs.features.exports.service.client_cache import ClientCache
+from aspenfs.features.exports.service.session import Session
+from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
+
+log = logging.getLogger(__name__)
+
+_UNREAD_BYTES_MAX: Final = 4 * MIB  # of answers; no call begins while the client leaves more unread
+_QUEUED_BYTES_MAX: Final = _UNREAD_BYTES_MAX + 3 * protocol.CALL_BYTES_MAX  # with notices; then it is cut off
+_SIGNALS_MAX: Final = 4 * protocol.LOCK_WAITS_MAX  # pings and cancellations in a second
+# After this silence of the member its client may have gone elsewhere, and repeated its calls there.
+_STALL_S: Final = (PEER_IDLE_MS - PEER_PING_MS / 2) / 1000
+_LAST_CALLS_S: Final = PROPOSAL_TIMEOUT_MS / 1000 + 1
+_LAST_WORD_S: Final = 1.0
+
+
+class ClientChannel(PeerChannel):
+    """A connection from a client. Its calls run in `tasks`, which outlasts it. `ended` is called, and
+    `is_idle` is set, when the connection and all its calls have ended.
+    """
+
+    def __init__(
+        self,
+        stream: TlsStream,
+        session: Session,
+        attach: Attach,
+        address: str,
+        tasks: trio.Nursery,
+        ended: Callable[["ClientChannel"], None],
+    ) -> None:
+        super().__init__(stream)
+        self.session, self.attach, self.address = session, attach, address
+        self.cache, self._cursors = ClientCache(session, self.notify), Cursors()
+        self.since_ns, self.call_count = session.member.clock.time_ns(), 0
+        self.is_idle, self.is_leaving, self.has_detached = trio.Event(), False, False
+        self._tasks, self._ended = tasks, ended
+        self._queue: deque[WireCall] = deque()
+        self._weights: dict[int, int | None] = {}  # of the unanswered calls; None: it waits for a lock
+        self._weight = self._lock_waits = self._signals = 0
+        self._running: dict[int, trio.CancelScope] = {}
+        self._changed = trio.Event()  # the queue, or the running calls
+        self._alive_at = trio.current_time()
+
+    async def run(self) -> None:
+        self._tasks.start_soon(self._dispatch)
+        await super().run()
+
+    def end(self, cause: str, farewell: errors.AspenError | None = None) -> None:
+        self._stop_calls()
+        super().end(cause, farewell)
+
+    def notify(self, notice: tuple[Any, ...]) -> None:
+        if self.queued_bytes > _QUEUED_BYTES_MAX:
+            self.end("it does not read what it is sent")
+        elif not self.cause:
+            self.push(frames.encode(PeerFrameType.NOTICE, notice))
+
+    # --- receiving ---
+
+    async def _read(self) -> None:
+        guard = FrameGuard(0)
+
+        def take(received: list[memoryview]) -> None:
+            self._check_stall()
+            for frame in received:
+                with guard:
+                    self._take_frame(*frames.split(frame))
+
+        await self.stream.serve(protocol.FRAME_BYTES_MAX, take)
+
+    def _take_frame(self, kind: int, payload: memoryview) -> None:
+        if kind == PeerFrameType.REQUEST:
+            self._take_call(protocol.check_call(frames.unpack(payload, protocol.ITEMS_MAX)), len(payload))
+            return
+        self._signals += 1
+        if self._signals > _SIGNALS_MAX or kind not in (PeerFrameType.PING, PeerFrameType.CANCEL):
+            raise errors.ProtocolError("a frame that a client does not send, or not so often")
+        (number,) = frames.decode_numbers(payload, 1)
+        if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None:
+            self._running.setdefault(number, trio.CancelScope()).cancel()
+
+    def _take_call(self, call: WireCall, frame_bytes: int) -> None:
+        if call.name == protocol.LOCK_WAIT and not call.path:
+            weight, is_allowed = None, self._lock_waits < protocol.LOCK_WAITS_MAX
+        else:
+            weight, count = protocol.weight(call.name, call.arguments, frame_bytes), len(self._weights)
+            is_allowed = (
+                count - self._lock_waits < protocol.CALLS_MAX and self._weight < protocol.CALL_BYTES_MAX
+            )
+        if not is_allowed or call.number in self._weights:
+            raise errors.ProtocolError("more calls under way than a client may have")
+        self._weights[call.number] = weight
+        self._weight += weight or 0
+        self._lock_waits += weight is None
+        if not self.is_leaving:
+            self._queue.append(call)
+            self._changed.set()
+
+    def _on_ping_interval(self) -> None:
+        self._check_stall()
+        self._alive_at, self._signals = trio.current_time(), 0
+        self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
+
+    def _check_stall(self) -> None:
+        """Gives up all calls after a stop of this process: late writes would undo the client's newer ones."""
+        if trio.current_time() - self._alive_at > _STALL_S and not self.is_leaving:
+            begun = tuple(self._running)
+            self._stop_calls()
+            for scope in self._running.values():
+                scope.cancel()
+            self._tasks.start_soon(self._say, Goodbye("the member has stalled", True, begun, None))
+
+    # --- running ---
+
+    async def _dispatch(self) -> None:
+        while not (self.is_leaving and not self._running and self.over.is_set()):
+            if not self._queue or self.queued_bytes > _UNREAD_BYTES_MAX:
+                await self._wait()
+                continue
+            call = self._queue.popleft()
+            scope = self._running.setdefault(call.number, trio.CancelScope())
+            if call.name in protocol.ORDERED:
+                await self._run(call, scope)
+            else:
+                self._tasks.start_soon(self._run, call, scope)
+            if self._queue:
+                await trio.lowlevel.checkpoint()
+        self.cache.close()
+        self._ended(self)
+        self.is_idle.set()
+
+    async def _wait(self) -> None:
+        if self.is_leaving and not self._running:
+            await self.over.wait()
+        elif self._queue:
+            with trio.move_on_after(_LAST_WORD_S):  # a connection that has ended drains no more
+                await self.drained_to(_UNREAD_BYTES_MAX)
+        else:
+            self._changed = trio.Event()
+            await self._changed.wait()
+
+    async def _run(self, wire: WireCall, scope: trio.CancelScope) -> None:
+        call = ClientCall(self.session, self.cache, self._cursors, wire)
+        outcome: Any = errors.WouldBlock("the wait was cancelled")
+        try:
+            with scope:
+                outcome = await call.run()
+        except errors.AspenError as error:
+            outcome = error
+        except Exception:
+            log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
+            outcome = errors.Lost("the member has failed at this call; its log has the cause")
+        del self._running[wire.number]
+        self.call_count += 1
+        self.has_detached |= wire.name == "detach"
+        if self.is_leaving:
+            self._changed.set()
+        if not self.cause and not (self.is_leaving and scope.cancelled_caught):
+            self._answer(wire.number, call, outcome)
+
+    def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
+        weight = self._weights.pop(number)
+        self._weight -= weight or 0
+        self._lock_waits -= weight is None
+        self.cache.answered()
+        if isinstance(outcome, errors.AspenError):
+            self.push_now(frames.encode(PeerFrameType.FAILURE, (number, _failure(outcome))))
+            return
+        entries = [
+            (known.number, known.ticket, attr[1:], known.scope.tree.birth_time_ns(known.ino))
+            for known, _, attr in call.entries
+        ]
+        self.push_now(*frames.encode_answer(number, "", (outcome, entries)))
+        for known, changes, _ in call.entries:
+            if known.changes != changes:  # while the call waited, so the client has got the notice too early
+                self.cache.changed(known, True)
+
+    # --- ending ---
+
+    def _stop_calls(self) -> None:
+        """Begins no more calls, and ends the waits for locks."""
+        self.is_leaving = True
+        for call in self._queue:
+            self._running.pop(call.number, None)  # it was cancelled before it began
+        self._queue.clear()
+        for number, scope in self._running.items():
+            if self._weights[number] is None:
+                scope.cancel()
+        self._changed.set()
+
+    async def leave(self, cause: str, *, returns: bool, syncs: bool) -> None:
+        """Ends the connection in order: answers the calls that have begun, and with `syncs` commits the
+        client's changes. `returns` is as in `Goodbye`.
+        """
+        if self.is_leaving:
+            return
+        self._stop_calls()
+        synced: list[int] = []
+        with trio.move_on_after(_LAST_CALLS_S):
+            while self._running:  # noqa: ASYNC110 – `_changed` belongs to the dispatcher
+                await trio.sleep(0.002)
+            for handle, opened in list(self.session.handles.items()) if syncs else ():
+                with suppress(errors.AspenError):
+                    if opened.fh and opened.is_changed:
+                        await opened.target.sync(False)
+                        synced.append(handle)
+        await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
+
+    async def _say(self, goodbye: Goodbye) -> None:
+        self.push(frames.encode(PeerFrameType.GOODBYE, goodbye))
+        self.cause = self.cause or goodbye.cause
+        with trio.move_on_after(_LAST_WORD_S):  # a reset could take the frame from the client
+            await self.over.wait()
+        self.end(goodbye.cause)
+
+
+def _failure(error: errors.AspenError) -> dict[str, Any]:
+    """Returns an error for the client. Its text may name things outside the export, so it stays here."""
+    if isinstance(error, ChangedSteps):
+        return {"name": "Stale", "message": "", "steps": error.indexes}
+    if isinstance(error, errors.StorageError | errors.Diverged):
+        log.error("clients: a call has failed: %s", error)
+    kind = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
+    return {"name": kind.__name__, "message": f"the member reports {kind.__name__}"}

@@ -1,0 +1,157 @@
+"""The member's record of the inodes that one connection's client may have cached, and their tickets.
+
+A *ticket* proves that a member has found an inode below an exported path: it is the path's id, a MAC, and
+the inode's description (`scopes.py`). Any member can verify it. Within a connection the inode's number is
+enough, because this record has only inodes that the client was given.
+"""
+
+import hmac
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.exports.core.export import FILES, KV, SECRETS, ExportPath
+from aspenfs.features.exports.core.protocol import PATH_ID_BYTES, TREE_SHIFT, Notice, Reference
+from aspenfs.features.exports.service.scopes import Scope
+from aspenfs.features.exports.service.session import HANDLES_MAX, Session
+from aspenfs.vfs.tree import Invalidation, Tree
+
+INODES_MAX: Final = 2 * HANDLES_MAX  # of one connection; the client is told to drop the oldest one
+_MAC_BYTES: Final = 16
+
+
+@dataclass(slots=True)
+class Known:
+    """An inode that the client was given. `changes` counts its invalidations."""
+
+    scope: Scope
+    ino: int
+    number: int
+    path: ExportPath
+    ticket: bytes
+    changes: int = 0
+
+
+class ClientCache:
+    """The `Front` of one connection. `notify` sends a notice."""
+
+    def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
+        self._session, self._notify, self._filesystem = session, notify, session.member.filesystem
+        self.known: dict[int, Known] = {}  # by number, the oldest first
+        self._bases = {session.scopes[tree].tree: tree << TREE_SHIFT for tree in (FILES, KV)}
+        # The inodes that were invalidated since the last answer, each with whether its data was. Only an
+        # answer fills the client's cache, so it needs no second notice before that.
+        self._invalidated: dict[int, bool] = {}
+
+    # --- tickets ---
+
+    def _ticket(self, path: ExportPath, description: bytes) -> bytes:
+        if not description:
+            return b""
+        key = self._session.grant.stored.key
+        return (
+            path.id + hmac.digest(key, path.path + b"\0" + description, "sha256")[:_MAC_BYTES] + description
+        )
+
+    def keep(self, path: ExportPath, ino: int) -> Known:
+        """Records an inode that was found below `path`, for an answer. From now on it gets notices."""
+        scope, number = self._session.scopes[path.tree], path.tree << TREE_SHIFT | ino
+        known = self.known.pop(number, None)
+        if known is None or known.path != path:
+            known = Known(scope, ino, number, path, self._ticket(path, scope.describe(ino)))
+            if path.tree != SECRETS:
+                self._filesystem.fronts.hold(self, scope.tree, ino)
+        self.known[number] = known
+        while len(self.known) > INODES_MAX:
+            oldest = next(iter(self.known))
+            if oldest in self._session.open_counts:
+                self.known[oldest] = self.known.pop(oldest)
+            else:
+                self._unbind(oldest)
+        return known
+
+    async def find(self, reference: Reference) -> Known:
+        """Returns the inode of a call. Raises Stale unless it was given to a client of this export."""
+        number, ticket = reference
+        if number in self.known:
+            return self.known[number]
+        path = self._session.paths.get(ticket[:PATH_ID_BYTES])
+        description = ticket[PATH_ID_BYTES + _MAC_BYTES :]
+        is_root = len(ticket) == PATH_ID_BYTES
+        if path is None or not (is_root or hmac.compare_digest(ticket, self._ticket(path, description))):
+            raise errors.Stale("this ticket is not one of this export")
+        await self._session.member.coherence.barrier()  # another member may have given it a moment ago
+        scope = self._session.scopes[path.tree]
+        known = self.keep(path, await scope.root(path) if is_root else scope.resolve(description))
+        self._notify((Notice.BOUND, known.number, ticket))
+        return known
+
+    def forget(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            if number in self.known and number not in self._session.open_counts:
+                self._drop(number)
+
+    def _unbind(self, number: int) -> None:
+        self._drop(number)
+        self._notify((Notice.UNBOUND, number))
+
+    def _drop(self, number: int) -> None:
+        known = self.known.pop(number)
+        self._invalidated.pop(number, None)
+        if known.path.tree != SECRETS:
+            self._filesystem.fronts.release(self, known.scope.tree, known.ino)
+        self.drop_if_unused(known.path, known.ino)
+
+    def drop_if_unused(self, path: ExportPath, ino: int) -> None:
+        """Lets the tree forget an inode that a lookup has made, unless something uses it."""
+        tree, inodes = self._session.scopes[path.tree].tree, self._filesystem.inodes
+        if path.tree != SECRETS:
+            inodes.drop_if_unused(inodes.inode_of(tree, ino))
+        elif path.tree << TREE_SHIFT | ino not in self.known:
+            tree.forgotten(ino)
+
+    def close(self) -> None:
+        for number in list(self.known):
+            self._drop(number)
+
+    # --- notices ---
+
+    def answered(self) -> None:
+        """Records that the client has been sent an answer."""
+        self._invalidated.clear()
+
+    def changed(self, known: Known, data: bool) -> None:
+        known.changes += 1
+        told = self._invalidated.get(known.number)
+        if told is None or (data and not told):
+            self._invalidated[known.number] = data
+            self._notify((Notice.INODE, known.number, data))
+
+    def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
+        ino, data, parent, name, child = invalidation
+        base = self._bases[tree]
+        if ino is not None:
+            self.changed(self.known[base | ino], data)
+        elif parent is not None:
+            directory = self.known[base | parent]
+            # A client caches no absent name. And it must not learn the names of a directory that has left.
+            if (child is None or base | child in self.known) and self._is_inside(directory):
+                self._notify((Notice.NAME, directory.number, name))
+            self.changed(directory, True)
+
+    def _is_inside(self, known: Known) -> bool:
+        try:
+            return known.scope.contains(known.path, known.ino)
+        except errors.AspenError:
+            return False
+
+    def invalidate_all(self) -> None:
+        self._notify((Notice.EVERYTHING,))
+
+    def inode_changed(self, tree: Tree, ino: int) -> None:
+        known = self.known[self._bases[tree] | ino]
+        ticket = self._ticket(known.path, known.scope.describe(ino) if self._is_inside(known) else b"")
+        if ticket != known.ticket:
+            known.ticket = ticket
+            self._notify((Notice.TICKET, known.number, ticket))

@@ -1,0 +1,99 @@
+"""Opens a client's connection to one member: recognises the cluster by its CA, and then shows the token.
+
+It loads no X.509 library, which would take a third of a client's memory.
+"""
+
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import addresses, frames
+from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.cluster.peers.tls_stream import Broken, TlsStream, strict_context
+from aspenfs.features.exports.core import protocol
+from aspenfs.features.exports.core.credentials import fingerprint
+from aspenfs.features.exports.core.protocol import Attach, Attached
+from aspenfs.limits import KIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
+
+T = TypeVar("T")
+_HANDSHAKE_S: Final = 2.5  # a member that is stopped still accepts connections
+_ADMISSION_S: Final = 8.0  # a barrier, and the calls of an earlier connection
+_UNSENT_BYTES: Final = 256 * KIB
+
+
+async def fetch_authorities(address: str, fingerprints: Sequence[bytes]) -> list[bytes]:
+    """Returns the certificates of the CAs with these fingerprints. Raises ForeignCluster if there is none."""
+
+    async def ask(stream: TlsStream) -> tuple[bytes, ...]:
+        await stream.send([frames.encode_authorities_request()])
+        payload, _ = await _answer(stream, PeerFrameType.AUTHORITIES)
+        return frames.decode_authorities(payload)[1]
+
+    stream, offered = await _exchange(address, (), ask)
+    stream.close()
+    if found := [certificate for certificate in offered if fingerprint(certificate) in fingerprints]:
+        return found
+    raise errors.ForeignCluster("it is of another cluster, or the CA was rotated while this client was away")
+
+
+async def attach(
+    address: str, authorities: Sequence[bytes], greeting: Attach
+) -> tuple[TlsStream, Attached, Any]:
+    """Returns the connection, the member's answer, and the frames that have come with that. Raises the
+    member's refusal, or PeerUnreachable.
+    """
+
+    async def ask(stream: TlsStream) -> tuple[Attached, list[bytes]]:
+        if stream.peer_expires_s() <= time.time():
+            raise errors.PeerRefused("its certificate has expired by the clock of this host")
+        await stream.send(
+            [frames.encode(PeerFrameType.ATTACH, (protocol.MAGIC, (protocol.VERSION,), *greeting))]
+        )
+        try:
+            payload, more = await _answer(stream, PeerFrameType.ATTACHED)
+        except errors.ProtocolError as error:
+            raise errors.NotSupported(f"its release may serve no clients yet: {error}") from None
+        return Attached(*frames.unpack(payload)[: len(Attached._fields)]), more
+
+    stream, (attached, more) = await _exchange(address, authorities, ask)
+    with suppress(OSError):  # the first read reports it
+        addresses.tune(stream.socket, unsent_bytes=_UNSENT_BYTES, silence_ms=PEER_IDLE_MS)
+    return stream, attached, more
+
+
+async def _exchange(
+    address: str, authorities: Sequence[bytes], ask: Callable[[TlsStream], Awaitable[T]]
+) -> tuple[TlsStream, T]:
+    """Connects and runs `ask`. Without `authorities` it accepts any server."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False  # the CA signs only for members
+    if not authorities:
+        context.verify_mode = ssl.CERT_NONE
+    strict_context(context, b"".join(authorities))
+    stream = TlsStream(await addresses.connect(addresses.parse(address)), context, server=False)
+    try:
+        with trio.move_on_after(_HANDSHAKE_S) as waiting:
+            await stream.handshake()
+            waiting.deadline += _ADMISSION_S
+            return stream, await ask(stream)
+        raise errors.PeerUnreachable("no answer in time")
+    except BaseException as error:
+        stream.close()
+        if isinstance(error, Broken):
+            raise errors.PeerUnreachable(str(error)) from None
+        raise
+
+
+async def _answer(stream: TlsStream, wanted: PeerFrameType) -> tuple[memoryview, list[bytes]]:
+    first, *more = await stream.receive(PEER_FRAME_BYTES_MAX)
+    kind, payload = frames.split(first)
+    if kind == PeerFrameType.REFUSED:
+        raise frames.decode_refusal(payload)
+    if kind != wanted:
+        raise errors.ProtocolError(f"a frame of type {kind} was not expected")
+    return payload, [bytes(frame) for frame in more]
