@@ -124,13 +124,19 @@ class ClientChannel(PeerChannel):
         self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
 
     def _check_stall(self) -> None:
-        """Gives up all calls after a stop of this process: late writes would undo the client's newer ones."""
-        if trio.current_time() - self._alive_at > _STALL_S and not self.is_leaving:
-            begun = tuple(self._running)
+        if trio.current_time() - self._alive_at > _STALL_S:
+            self.give_up("the member has stalled", returns=True)
+
+    def give_up(self, cause: str, *, returns: bool) -> None:
+        """Cancels all calls and says goodbye. The client may repeat them elsewhere, and late writes would
+        undo its newer ones.
+        """
+        if not self.is_leaving:
             self._stop_calls()
+            begun = tuple(self._running)
             for scope in self._running.values():
                 scope.cancel()
-            self._tasks.start_soon(self._say, Goodbye("the member has stalled", True, begun, None))
+            self._tasks.start_soon(self._say, Goodbye(cause, returns, begun, None))
 
     # --- running ---
 
