@@ -19,6 +19,7 @@ DEBIAN_DEV=(
     "rsync          command -v rsync"
     "make           command -v make"
     "iproute2       command -v ip"
+    "nftables       test -x /usr/sbin/nft"
     "age            command -v age"
     "gnupg          command -v gpg-agent"
     "gnutls-bin     command -v certtool"

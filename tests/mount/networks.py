@@ -121,6 +121,7 @@ class HostNetwork(Network):
         self.nodes = range(1, nodes + 1)
         self._bridge = Host()
         self.hosts: dict[int, Host] = {}
+        self._inner: list[Host] = []
         self._unmended = set(self.nodes)
         try:
             self._bridge.run("ip", "link", "add", "bridge", "type", "bridge")
@@ -150,6 +151,19 @@ class HostNetwork(Network):
             f"route add default via {_address(254)}\n",
         )
 
+    def behind_nat(self, node: int) -> Host:
+        """Returns a whole host that reaches the network through the node's, and cannot be dialled."""
+        router, host = self.hosts[node], Host(whole=True)
+        self._inner.append(host)
+        pair = f"link add inner type veth peer name eth0 netns {host.pid}\nlink set inner up"
+        router.run("ip", "-batch", "-", stdin=f"{pair}\naddress add 192.168.77.1/24 dev inner\n")
+        router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        chain = "chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }"
+        router.run("nft", "-f", "-", stdin=f"table ip nat {{\n{chain}\n}}\n")
+        own = "link set lo up\naddress add 192.168.77.2/24 dev eth0\nlink set eth0 up"
+        host.run("ip", "-batch", "-", stdin=f"{own}\nroute add default via 192.168.77.1\n")
+        return host
+
     def _ways(self, source: int, ethernets: Mapping[int, str]) -> None:
         lines = [
             f"neighbor replace {_address(target)} lladdr {ethernet} dev eth0 nud permanent\n"
@@ -178,7 +192,7 @@ class HostNetwork(Network):
             self._ways(source, {node: _ethernet(node) for node in self.nodes if node != source})
 
     def close(self) -> None:
-        for host in (*self.hosts.values(), self._bridge):
+        for host in (*self._inner, *self.hosts.values(), self._bridge):
             host.close()
 
 

@@ -1,9 +1,11 @@
-"""The sessions on three hosts, line by line: docs/getting-started.md makes the cluster, the README uses it.
+"""The sessions on three hosts, line by line: docs/getting-started.md makes the cluster, the README uses it,
+and docs/clients.md adds two clients, one of them behind NAT and not root.
 
 Each host has a network, a name and a view of the file system of its own, so the lines are typed as they are.
 Where namespaces are not allowed all run on this one, and paths and addresses are put in.
 """
 
+import json
 import os
 import re
 import shutil
@@ -11,21 +13,25 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from aspenfs.host.paths import runtime_path
 from tests.features.forge.gits import PLAIN
 from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper, wait_for
 from tests.mount.networks import PORT, HostNetwork, Network, usable_network
 
 pytestmark = pytest.mark.mount
-HOSTS = {"a": 1, "b": 2, "c": 3}
+MEMBERS = {"a": 1, "b": 2, "c": 3}
+HOSTS = {**MEMBERS, "ci": 4, "laptop": 5}
 MOUNTPOINT, STATE = "/mnt/aspen", "/var/lib/aspenfs"
 COMMAND_S = 60
 SETTLES_S = 30  # what is asked for here comes about by itself, but who types it may be quicker
-SETTLING = ("aspen status", "cat /mnt/aspen/cluster/")
+SETTLING = ("aspen status", "cat /mnt/aspen/cluster/", "cat ~/builds/files/")
 ANYTHING = "…"
 REFUSED = "cat: "  # a line that prints this is meant to fail
 REPOSITORY = "git init -q -b main ~/app; git -C ~/app commit -q --allow-empty -m 'Add settings'"
@@ -37,6 +43,27 @@ mount -t tmpfs none /var/lib
 mkdir {STATE}
 mount --bind $BASE {STATE}
 """
+SET_UP_CLIENT = """
+hostname $NAME
+for directory in /mnt /run /var/lib; do mount -t tmpfs none $directory; done
+mkdir /var/lib/{etc,work}
+mount -t overlay -o lowerdir=/etc,upperdir=/var/lib/etc,workdir=/var/lib/work none /etc
+useradd --uid $USER_ID --home-dir $HOME --no-create-home --no-log-init ann 2>/dev/null
+mknod -m 666 /var/lib/fuse c 10 229
+mount --bind /var/lib/fuse /dev/fuse
+"""
+USER_ID = 20_000 + os.getpid() % 30_000  # its directory in /tmp is shared with the machine's other tests
+# Builds and commits until told to stop. A member's death may fail one round, which is then begun again.
+BUILDS = """
+cd {directory}; mkdir $NAME; cd $NAME; count=0
+git init -q
+round() {{ echo $1 >> in && make -sf ../app/Makefile && git add in out && git commit -qm $1; }}
+while [ ! -e ~/stop ]; do
+    if round $((++count)); then echo $count >> ~/built
+    else find .git -name '*.lock' -delete; echo >> ~/failed; fi
+done
+git fsck --no-dangling && git log --format=%s
+"""
 
 
 class Step(NamedTuple):
@@ -47,10 +74,10 @@ class Step(NamedTuple):
 
 def steps(page: str) -> list[Step]:
     """Each line that is typed on a host, with what it prints; `…` stands for anything on a line."""
-    blocks = re.findall(r"```console\n(a\$ .*?)```", (ROOT / page).read_text(), re.DOTALL)
-    lines = re.findall(r"^([abc,]+)\$ (.*)\n((?:(?![abc,]+\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
+    blocks = re.findall(r"```console\n([a-z]+\$ .*?)```", (ROOT / page).read_text(), re.DOTALL)
+    lines = re.findall(r"^([a-z,]+)\$ (.*)\n((?:(?![a-z,]+\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
     found = [Step(host, *line) for hosts, *line in lines for host in hosts.split(",")]
-    assert {step.host for step in found} == set(HOSTS)
+    assert found
     return found
 
 
@@ -59,6 +86,7 @@ class Place:
 
     def __init__(self, name: str, network: Network, base: Path) -> None:
         self.network, self.number = network, HOSTS[name]
+        self.place = network.place(self.number)
         self.base = base / name
         self.base.mkdir()
         home = base / f"home-{name}"
@@ -76,19 +104,19 @@ class Place:
             self.environment |= {"ASPEN_STATE_DIR": str(self.state), "MORE": f"{addresses} --name {name}"}
 
     def run(self, command: str, *, fails: bool = False) -> str:
-        """What the line printed; if it is meant to fail, its error too."""
+        """What the line printed; if it is meant to fail, its error too, which the page shows."""
         if not self.own:
             command = command.replace(MOUNTPOINT, f"{self.base}/mnt").replace(STATE, str(self.state))
             command = re.sub(r"^aspen (init|join) .*", r"\g<0> $MORE", command)
         done = subprocess.run(
-            [*self.network.place(self.number), "bash", "-eu", "-c", command],
+            [*self.place, "bash", "-eu", "-c", command],
             env=self.environment,
             capture_output=True,
             text=True,
             timeout=COMMAND_S,
             check=False,
         )
-        assert bool(done.returncode) == fails, f"{command}\n{done.stdout}{done.stderr}"
+        assert fails or not done.returncode, f"{command}\n{done.stdout}{done.stderr}"
         printed = done.stdout + done.stderr if fails else done.stdout
         return printed if self.own else self._as_on_a_host(printed)
 
@@ -110,6 +138,43 @@ class Place:
                 subprocess.run(["umount", "-l", f"{self.base}/mnt"], check=True, timeout=COMMAND_S)
 
 
+class ClientPlace(Place):
+    """A host that is no member. With `is_behind_nat` it is a user's, and the network's host is its router."""
+
+    def __init__(self, name: str, network: HostNetwork, base: Path, *, is_behind_nat: bool) -> None:
+        self.home, self.own = base / f"home-{name}", True
+        self.home.mkdir()
+        path = f"{BIN}:{os.environ['PATH']}:/usr/sbin"
+        self.environment = {**PLAIN, "PATH": path, "PYTHONPATH": str(ROOT), "HOME": str(self.home)}
+        self.environment |= {"NAME": name, "USER_ID": str(USER_ID)}
+        self._host = network.behind_nat(HOSTS[name]) if is_behind_nat else network.hosts[HOSTS[name]]
+        self.place, self.runtime = self._host.place, Path(f"/proc/{self._host.pid}/root/run/aspenfs")
+        self.run(SET_UP_CLIENT)
+        if is_behind_nat:
+            os.chown(self.home, USER_ID, USER_ID)
+            self.place = [
+                *self.place,
+                "setpriv",
+                f"--reuid={USER_ID}",
+                f"--regid={USER_ID}",
+                "--clear-groups",
+            ]
+            self.runtime = runtime_path(USER_ID)
+
+    def member(self) -> str | None:
+        return json.loads(self.run("aspen status --json || true"))["daemon"]["client"]["member"]
+
+    def count(self, name: str) -> int:
+        path = self.home / name
+        return len(path.read_text().splitlines()) if path.exists() else 0
+
+    def close(self) -> None:
+        for directory in self.runtime.glob("*"):
+            pid = kill_with_keeper(directory)
+            assert wait_for(lambda pid=pid: not alive(pid), COMMAND_S)
+        shutil.rmtree(self.runtime, ignore_errors=True)
+
+
 @pytest.fixture
 def places() -> Iterator[dict[str, Place]]:
     network = usable_network(len(HOSTS), whole=True)
@@ -118,8 +183,11 @@ def places() -> Iterator[dict[str, Place]]:
     closing: list[Callable[[], None]] = [network.close]
     try:
         places = {}
-        for name in HOSTS:
-            places[name] = Place(name, network, base)
+        for name in HOSTS if isinstance(network, HostNetwork) else MEMBERS:
+            if name in MEMBERS:
+                places[name] = Place(name, network, base)
+            else:
+                places[name] = ClientPlace(name, network, base, is_behind_nat=name == "laptop")
             closing.insert(0, places[name].close)
         yield places
     finally:
@@ -145,13 +213,52 @@ def typed(place: Place, command: str, expected: str) -> str:
         time.sleep(0.1)
 
 
-def test_the_sessions_on_three_hosts_print_what_the_pages_say(places: dict[str, Place]) -> None:
+def builds_through(places: dict[str, Place], kill: Callable[[], object]) -> None:
+    """Moves both clients to b, and calls `kill` while they build and commit. They must go on, and have every
+    commit that has returned.
+    """
+    clients = {"/mnt/builds": places["ci"], "~/builds": places["laptop"]}
+    for name in ("ci", "laptop"):
+        while (member := places[name].member()) != "b":
+            if member is not None:
+                places[member].run(f"aspen client evict {name} || true")
+    with ThreadPoolExecutor(len(clients)) as pool:
+        try:
+            scripts = {
+                place: BUILDS.format(directory=f"{top}/files/builds") for top, place in clients.items()
+            }
+            logs = {place: pool.submit(place.run, script) for place, script in scripts.items()}
+            assert wait_for(lambda: all(place.count("built") for place in logs), COMMAND_S)
+            kill()
+            before = {place: place.count("built") for place in logs}
+            assert wait_for(
+                lambda: all(place.count("built") > before[place] + 1 for place in logs), COMMAND_S
+            )
+        finally:
+            for place in clients.values():
+                (place.home / "stop").touch()
+    for place, log in logs.items():
+        assert set((place.home / "built").read_text().split()) <= set(log.result().split())
+        assert place.count("failed") <= 1
+        assert place.member() in ("a", "c")
+
+
+def test_the_sessions_on_three_hosts_and_two_clients_print_what_the_pages_say(
+    places: dict[str, Place],
+) -> None:
     places["a"].run(REPOSITORY)
     session = steps("docs/getting-started.md")
     session += [step._replace(command=f"cd {MOUNTPOINT}; {step.command}") for step in steps("README.md")]
-    ticket = ""
+    if "ci" in places:  # NAT needs namespaces
+        session += steps("docs/clients.md")
+    words: dict[str, str] = {}  # the last ticket and the last credentials, by how the pages abridge them
     for host, command, expected in session:
-        printed = typed(places[host], command.replace(f"aspen1-{ANYTHING}", ticket), expected)
+        for abridged, word in words.items():
+            command = command.replace(abridged, word)
+        if host == "b" and command.startswith("kill -9"):
+            builds_through(places, partial(places[host].run, command))
+            continue
+        printed = typed(places[host], command, expected)
         assert re.fullmatch(pattern(expected), printed), f"{host}$ {command}\n{printed}"
-        if found := re.search(r"aspen1-\S+", printed):
-            ticket = found[0]
+        if found := re.search(r"(aspen(client)?1-)\S+", printed):
+            words[found[1] + ANYTHING] = found[0]
