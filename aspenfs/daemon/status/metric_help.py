@@ -125,7 +125,20 @@ HELP: Final = {
     "cluster_hook_dead_letters": "Dead letters of the hook.",
     "cluster_hook_lag_seconds": "Age of the oldest event that waits for the hook; 0 if none.",
     "cluster_hook_standbys": "Members that could take the hook over from the node that runs it.",
-    # --- clients ---
+    # --- client mounts ---
+    "clients_connected": "Client mounts that are connected to this node.",
+    "clients_sessions": "Sessions of client mounts on this node, also those that wait for their client.",
+    "clients_open_files": "Files that client mounts have open on this node.",
+    "clients_inodes": "Inodes that this node tracks for the caches of its client mounts.",
+    "clients_unsent_bytes": "Answers and notices that client mounts have not read yet.",
+    "clients_calls_total": "Calls that this node has run for client mounts.",
+    "clients_received_bytes_total": "Bytes received from client mounts.",
+    "clients_sent_bytes_total": "Bytes sent to client mounts.",
+    "clients_refused_total": "Connections of client mounts that this node has not admitted.",
+    "clients_revoked_total": "Sessions that ended because their token or export was no longer valid.",
+    "clients_evicted_total": "Sessions that aspen client evict has ended.",
+    "clients_expired_total": "Sessions with open files that ended because their client stayed away.",
+    # --- the control socket and HTTP ---
     "control_connections": "Open connections at the control socket.",
     "control_connections_limit": "Bound on the connections at the control socket.",
     "control_refused_total": "Clients that the control socket refused at its bound.",
