@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -220,10 +221,9 @@ def mounts(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, objec
 # --- the fleet ---
 
 
-async def session(line: str, rounds: "multiprocessing.sharedctypes.Synchronized[int]") -> None:
+async def session(line: str, rounds: Any, task_status: trio.TaskStatus[None]) -> None:
     """Sends the calls of a client whose programs read a key and a secret every second."""
     given = credentials.decode(line.encode())
-    await trio.sleep(random.random())
     authorities = await dial.fetch_authorities(given.addresses[0], given.fingerprints)
     greeting = Attach(os.urandom(16), given.token, given.export, "bench", "")
     stream, attached, _ = await dial.attach(given.addresses[0], authorities, greeting)
@@ -239,7 +239,8 @@ async def session(line: str, rounds: "multiprocessing.sharedctypes.Synchronized[
                     return result, entries[0][:2] if entries else None
                 assert kind in (PeerFrameType.PONG, PeerFrameType.NOTICE), frames.unpack(payload)
 
-    due_s = trio.current_time()
+    task_status.started()
+    await trio.sleep_until(due_s := trio.current_time() + random.random())
     while True:
         for root in Export.from_fields(attached.export).paths:  # the names have expired since the last time
             _, directory = await call("getattr", (0, root.id))
@@ -261,7 +262,7 @@ async def session(line: str, rounds: "multiprocessing.sharedctypes.Synchronized[
 async def sessions(lines: list[str], rounds: object) -> None:
     async with trio.open_nursery() as nursery:
         for line in lines:
-            nursery.start_soon(session, line, rounds)
+            await nursery.start(session, line, rounds)
 
 
 def put_ms(node: Node, seconds: float) -> list[float]:
