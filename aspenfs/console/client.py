@@ -469,8 +469,17 @@ def is_listening(keeper_socket: Path) -> bool:
 
 
 def _hint(socket_path: str) -> str:
-    """Returns a hint to use sudo if this user has no node but root has one, otherwise ""."""
-    from aspenfs.host.paths import ROOT_STATE_DIR  # imported late: only a failure needs it
+    """Returns a hint if this user has no node, but root has one or the user has a client; otherwise ""."""
+    from aspenfs.host.paths import (  # imported late: only a failure needs it
+        ROOT_STATE_DIR,
+        client_directories,
+    )
 
-    is_roots = os.geteuid() and not os.path.exists(os.path.dirname(socket_path)) and ROOT_STATE_DIR.exists()
-    return f"; root has a node in {ROOT_STATE_DIR}: ask that one with sudo" if is_roots else ""
+    if os.path.exists(os.path.dirname(socket_path)):
+        return ""
+    if os.geteuid() and ROOT_STATE_DIR.exists():
+        return f"; root has a node in {ROOT_STATE_DIR}: ask that one with sudo"
+    is_default = socket_path.endswith("/aspenfs/ctl.sock")
+    if is_default and client_directories(os.geteuid()):
+        return "; this host is a client: use its mount, or run this command on a member"
+    return ""

@@ -1,0 +1,162 @@
+"""Client mounts as their users meet them: the commands, the trees of an export, fstab, and the status.
+
+`cluster/test_readme.py` types the page on clients.
+"""
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from aspenfs.features.exports.core import credentials
+from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.mount.clusters import WAIT_S, Cluster, Node
+from tests.mount.mounting import BIN, ROOT, kill_with_keeper, wait_for
+from tests.mount.networks import without_mounts
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+
+
+@pytest.fixture(scope="module")
+def shared_member() -> Iterator[Node]:
+    with Cluster(1, network=Loopback(1)) as cluster:
+        assert "aspen secrets init" in cluster.start()[1].refused("export", "create", "all", "files")
+        open_secrets(cluster)
+        make_export(cluster[1])
+        yield cluster[1]
+
+
+@pytest.fixture
+def member(shared_member: Node) -> Node:
+    shared_member.extend()
+    return shared_member
+
+
+@pytest.fixture
+def host(member: Node) -> Iterator[ClientHost]:
+    with closing(ClientHost(1, member.network)) as host:
+        yield host
+
+
+def test_a_client_sees_its_export_and_nothing_else(member: Node, host: ClientHost) -> None:
+    member.sh("install -d -o 1000 -g 1000 files/a/b files/a/c kv/app; echo 1 > kv/app/k; echo 2 > kv/other")
+    member.aspen("secrets", "put", "secret/ci/db", "value=hunter2")
+    member.aspen("secrets", "put", "secret/prod/db", "value=other")
+    make_export(member, "part", "files/a/b", "kv/app:ro", "secrets/secret/ci:ro")
+    host.attach(add_client(member, "part", "ci-1"))
+
+    assert host.sh(
+        "echo x > files/a/b/x; find . -type f | sort; cat kv/app/k secrets/secret/ci/db"
+    ).split() == [*("./files/a/b/x", "./kv/app/k", "./secrets/secret/ci/db", "1", "hunter2")]
+    assert member.sh("cat files/a/b/x; stat -c %u:%g files/a/b/x").split() == ["x", "1000:1000"]
+    for path in ("kv/app/k", "files/a/new", "secrets/secret/ci/db"):
+        assert "Read-only file system" in host.sh(f"(echo y > {path}) 2>&1", check=False)
+    records = map(json.loads, member.aspen("audit", "tail", "-n", "1000").splitlines())
+    assert [
+        record["result"] for record in records if record.get("client") == "ci-1" and record["version"]
+    ] == ["ok"]
+
+    member.aspen("client", "revoke", "ci-1")
+    assert wait_for(lambda: "Permission denied" in host.sh("cat files/a/b/x 2>&1", check=False), WAIT_S)
+
+
+def test_an_export_that_cannot_work_is_refused_with_the_next_step(member: Node) -> None:
+    member.sh("mkdir files/there; ln -s there files/link")
+    for arguments, advice in {
+        ("new", "files/absent"): "make it first",
+        ("new", "files/link"): "follows no symbolic link",
+        ("new", "forge/app.git"): "git over HTTPS",
+        ("new", "secrets/transit"): "not in a KV engine",
+        ("new", "files", "files/there"): "overlap",
+        ("New", "files"): "small letters",
+        ("all", "files"): "aspen client add all",
+        ("new", "files", "--client", "all"): "aspen client revoke all",
+        ("new", "files", "--replace"): "aspen export list",
+    }.items():
+        assert advice in member.refused("export", "create", *arguments)
+    assert "new" not in [one["name"] for one in json.loads(member.aspen("export", "list", "--json"))]
+
+
+def test_a_mount_that_cannot_work_is_refused_and_leaves_no_credentials(
+    member: Node, host: ClientHost
+) -> None:
+    line = add_client(member, "all", "refused")
+    attach = "attach", str(host.mountpoint), "--file", host.credentials_file, "-o", f"state_dir={host.state}"
+    assert "damaged or cut off" in host.refused(*attach, stdin=line[:-3].encode())
+    assert "is for members" in host.refused(*attach, "-o", "nowsync", stdin=line.encode())
+    assert "does not exist" in host.refused(*attach, "--subtree", "/files/absent", stdin=line.encode())
+    member.aspen("client", "revoke", "refused")
+    assert "aspen client add all refused" in host.refused(*attach, stdin=line.encode())
+    assert not os.path.exists(host.credentials_file)
+    assert not host.is_mounted()
+
+
+def test_members_list_and_count_their_clients(member: Node, host: ClientHost) -> None:
+    host.attach(add_client(member, "all", "listed"))
+    calls = member.figure("clients_calls_total")
+    with open(host.mountpoint / "files/open", "w"):
+        sessions = json.loads(member.aspen("client", "list", "--json"))["sessions"]
+        assert [(one["member"], one["open_files"]) for one in sessions if one["client"] == "listed"] == [
+            ("n1", 1)
+        ]
+    assert member.figure("clients_calls_total") > calls
+    assert "aspen_clients_connected 1" in member.sh("cat cluster/metrics")
+    assert "clients: 1 connected" in member.aspen("status").decode()
+    assert "has no session" in member.refused("client", "evict", "nobody")
+
+
+def test_the_token_is_in_no_command_line_environment_or_log(member: Node, host: ClientHost) -> None:
+    line = add_client(member, "all", "hidden")
+    host.attach(line).sh("ls files")
+    texts = [(place / "daemon.log").read_bytes() for place in (host.state, member.state)]
+    texts.append(host.aspen("status", "--json") + member.aspen("client", "list", "--json"))
+    for path in (*Path("/proc").glob("[0-9]*/cmdline"), Path(f"/proc/{host.pid}/environ")):
+        with suppress(OSError):
+            texts.append(path.read_bytes())
+    for secret in (line, credentials.decode(line.encode()).token):
+        assert not [text for text in texts if secret.encode() in text]
+    assert os.stat(host.credentials_file).st_mode & 0o777 == 0o600
+
+
+FSTAB = """
+mount --bind $BASE/sbin "$(readlink -f /sbin)"; mount -t tmpfs none /var/lib; mount --bind $BASE/run /run
+mkdir $BASE/one $BASE/two
+echo "demo $BASE/one aspen client=$BASE/credentials,_netdev,nofail 0 0
+.:/files/service $BASE/two aspen client=$BASE/credentials,ro,uid=33,gid=33 0 0" > $BASE/fstab
+mount --all --fstab $BASE/fstab
+stat -c %u $BASE/one/files/service/key $BASE/two/key
+setpriv --reuid 33 --regid 33 --clear-groups cat $BASE/two/key
+aspen status | grep -c 'connected to n1'
+aspen restart $BASE/two | grep -c "^$BASE/two is served"
+aspen status $BASE/two --json | grep -o '"takeovers": *[0-9]*' | tr -d ' '
+aspen kv get key 2>&1 | grep -c 'is a client'
+ls -A /var/lib
+umount $BASE/one $BASE/two
+"""
+
+
+def test_fstab_mounts_clients_that_the_commands_find_without_a_state_directory(
+    member: Node, host: ClientHost
+) -> None:
+    member.sh("mkdir files/service; (umask 077; echo hunter2 > files/service/key)")
+    Path(host.credentials_file).write_text(
+        f"\ufeff{add_client(member, 'all', 'fstab')}\r\n", encoding="utf-16-le"
+    )
+    os.chmod(host.credentials_file, 0o400)
+    for name in ("run", "sbin"):
+        (host.base / name).mkdir()
+    (host.base / "sbin/mount.aspen").write_text(f'#!/bin/sh\nexec {BIN / "mount.aspen"} "$@"\n')
+    (host.base / "sbin/mount.aspen").chmod(0o755)
+    environment = {"PATH": host.environment["PATH"], "PYTHONPATH": str(ROOT), "BASE": str(host.base)}
+    try:
+        command = ["unshare", "--mount", "bash", "-c", without_mounts() + FSTAB]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90)
+    finally:
+        for directory in host.base.glob("run/aspenfs/*"):
+            kill_with_keeper(directory)
+    assert [*done.stdout.split(), done.stderr] == ["0", "33", "hunter2", "2", "1", '"takeovers":1', "1", ""]
