@@ -1,5 +1,6 @@
 """`aspen attach`: saves a client's credentials, and mounts its export."""
 
+import errno
 import os
 import sys
 from pathlib import Path
@@ -111,7 +112,9 @@ def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions)
             path.unlink()
         else:
             credentials_file.write(path, former)
-        raise Failure(str(refusal)) from None
+        is_foreign = os.geteuid() and str(refusal) == f"{options.mountpoint}: {os.strerror(errno.EACCES)}"
+        advice = "name a directory of your own, such as ~/aspen, or use sudo" if is_foreign else ""
+        raise Failure(str(refusal), advice=advice) from None
     return False
 
 

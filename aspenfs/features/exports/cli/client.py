@@ -12,6 +12,7 @@ from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_du
 from aspenfs.console.table import print_table
 
 F = TypeVar("F", bound=Callable[..., Any])
+_NOTES = ("began", "has_locks", "is_capped")
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
 
 
@@ -44,9 +45,7 @@ def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bo
     """Prints the line that mounts an export. `echo` is built into the shell, so ps(1) shows no token."""
     command = f"echo {made['credentials']} | aspen attach /mnt/{export}"
     if as_json:
-        print_json(
-            {name: made[name] for name in made if name not in ("began", "has_locks")} | {"command": command}
-        )
+        print_json({name: made[name] for name in made if name not in _NOTES} | {"command": command})
     elif quiet:
         click.echo(made["credentials"])
     else:
@@ -56,6 +55,9 @@ def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bo
         click.echo(
             f"its token ends after {unused} without use, or with: aspen client revoke {made['client']}"
         )
+    if made["is_capped"]:
+        longest = format_duration(made["ttl_s"])
+        click.echo(f"note: --ttl is cut to {longest}, the max_lease_ttl of auth/token", err=True)
     if made["began"]:
         click.echo(f"note: this node listens from now on, and is found at {made['addresses'][0]}", err=True)
     if not made["has_locks"]:

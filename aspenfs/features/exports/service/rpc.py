@@ -73,9 +73,10 @@ class ExportControl:
             return {"export": export.described()}
         client, _, _ = _client_settings(call)
         await self._registry.check_unused(client)
+        began = await self._server.port.listen()  # first, since the port may be taken
         export = Export(name, paths, *(user or owner))
         await self._registry.put(export, None, _by(call))
-        return {"export": export.described(), **await self._line(name, call)}
+        return {"export": export.described(), **await self._line(name, call), "began": began}
 
     async def _owner(self, paths: tuple[ExportPath, ...]) -> tuple[int, int]:
         """Returns the owner of the first directory, preferring a writable one. Raises NotFound if a path of
@@ -126,6 +127,7 @@ class ExportControl:
             cluster, export, client, auth["client_token"], where, fingerprints, bool(pinned)
         )
         return {
+            "is_capped": auth["lease_duration"] < ttl_s,
             "client": client,
             "credentials": made.encode(),
             "accessor": auth["accessor"],
