@@ -207,7 +207,7 @@ class Client:
             if not hands_over:
                 await self._link.detach()
         for file in self._remote.files.by_number.values():
-            if hands_over and file.changed_by > max(file.accepted_by, file.synced_by):
+            if hands_over and file.unanswered:
                 file.lose_changes()
 
     # --- status ---

@@ -12,7 +12,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgpack
 import trio
@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 
 WAIT_S: Final = 30.0  # without a member, after which calls fail; longer than a restart or an election
 _RETURN_S: Final = 12.0  # that a client with open files waits for a member that keeps its session
+_AGAIN_S: Final = 1.0  # for a last attempt at the member that has the session, when another one admits
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 2.0  # between two rounds of attempts, half of it random
 _REFUSED_S: Final = 5.0  # between two attempts with a token that was refused
 _RESPONSIVE_S: Final = 2.5 * PEER_PING_MS / 1000
@@ -78,6 +79,16 @@ class _Connection(PeerChannel):
         self.push_now(frames.encode(PeerFrameType.PING, (0,)))
 
 
+class _Admission(NamedTuple):
+    """A member's consent to a session with the id `id`."""
+
+    address: str
+    id: bytes
+    stream: TlsStream
+    attached: Attached
+    early: Sequence[bytes]
+
+
 class _Pending:
     """A call that has no outcome yet."""
 
@@ -99,7 +110,6 @@ class MemberLink:
     def __init__(self, path: Path, facts: dict[str, Any]) -> None:
         self._path, self._facts = path, facts
         self.credentials = credentials_file.read(path)
-        self._id: bytes = facts.setdefault("id", random.SystemRandom().randbytes(protocol.ID_BYTES))
         self._authorities: Sequence[bytes] = ()
         self._connection: _Connection | None = None
         self._listener: Listener | None = None
@@ -110,7 +120,7 @@ class MemberLink:
         self._pack = msgpack.Packer(default=_reference).pack
         self.now_s: Callable[[], float] = trio.lowlevel.current_clock().current_time
         self.attached: Attached | None = None  # of the last connection
-        self.address: str = facts.get("address", "")  # likewise
+        self.address: str = facts.get("session", ("",))[0]  # likewise
         self.since_s = self.now_s()  # when that began or ended
         self.refusal: errors.AspenError | None = None  # of the token
         self.failures: dict[str, str] = {}  # of the attempts since the last connection, by address
@@ -168,16 +178,15 @@ class MemberLink:
             with trio.CancelScope(shield=call.name == "lock"):
                 await over.wait()
         except trio.Cancelled:
-            if call.name == LOCK_WAIT:
-                await self._cancel(call, over)
-            raise
+            if call.name != LOCK_WAIT or not await self._cancel(call, over):
+                raise
         if call.error is not None:
             raise call.error
         return call
 
-    async def _cancel(self, call: RemoteCall, over: trio.Event) -> None:
-        """Withdraws a request for a lock. If the member has granted it meanwhile, the lock is held, as it
-        would be if the signal had come a moment later.
+    async def _cancel(self, call: RemoteCall, over: trio.Event) -> bool:
+        """Withdraws a request for a lock. Returns whether the member has granted it meanwhile: the call then
+        succeeds, as it would if the signal had come a moment later.
         """
         call.is_repeatable = False
         for pending in [pending for pending in self._queue if pending.call is call]:
@@ -186,6 +195,7 @@ class MemberLink:
             self._connection.push_now(frames.encode(PeerFrameType.CANCEL, (call.order,)))
             with trio.move_on_after(_CANCEL_S, shield=True):
                 await over.wait()
+        return over.is_set() and call.error is None
 
     async def wait_sent(self, call: RemoteCall) -> None:
         if self._queue and (pending := self._queue[-1]).call is call:
@@ -298,23 +308,36 @@ class MemberLink:
             list(known.addresses) if known.is_pinned else random.sample(known.addresses, len(known.addresses))
         )
         others.sort(key=lambda address: address == self.address)  # the last one has just failed
-        greeting = Attach(self._id, known.token, known.export, socket.gethostname(), installed.release())
         for address in dict.fromkeys([first] if only else filter(None, [first, *others])):
             try:
-                self._authorities = self._authorities or await dial.fetch_authorities(
-                    address, known.fingerprints
-                )
-                stream, self.attached, early = await dial.attach(address, self._authorities, greeting)
+                found = await self._attach(address)
             except errors.AspenError as error:
                 self.failures[address] = str(error).removeprefix(f"{address}: ")
                 if isinstance(error, errors.AccessDenied):
                     self.refusal = error
                     return False
                 continue
-            self.address = self._facts["address"] = address
-            self._arrived = _Connection(stream, early, self._take)
+            if first and address != first and self.now_s() - self.since_s < protocol.SESSION_S:
+                # This host's own network may have been down, and have come back after the first attempt.
+                with trio.move_on_after(_AGAIN_S), contextlib.suppress(errors.AspenError):
+                    other, found = found, await self._attach(first)
+                    other.stream.close()
+            self._facts["session"] = found.address, found.id
+            self.address, self.attached = found.address, found.attached
+            self._arrived = _Connection(found.stream, found.early, self._take)
             return True
         return False
+
+    async def _attach(self, address: str) -> _Admission:
+        """Asks a member for a session. Only the last session can be resumed: an earlier one lacks the writes
+        and locks of the time between. Nor can that one after calls, such as an unlock, were given up.
+        """
+        known, (last, id_) = self.credentials, self._facts.get("session", ("", b""))
+        if address != last or self.now_s() - self.since_s > WAIT_S:
+            id_ = random.SystemRandom().randbytes(protocol.ID_BYTES)
+        self._authorities = self._authorities or await dial.fetch_authorities(address, known.fingerprints)
+        greeting = Attach(id_, known.token, known.export, socket.gethostname(), installed.release())
+        return _Admission(address, id_, *await dial.attach(address, self._authorities, greeting))
 
     async def run(self, listener: Listener, has_files: Callable[[], bool]) -> None:
         """Keeps a connection until cancelled. It begins with that of `connect`, if there is one. `has_files`
@@ -397,6 +420,8 @@ class MemberLink:
             if await self.connect(self.address if is_first else "", only=waits):
                 return
             await trio.sleep(random.uniform(pause_s / 2, pause_s))
+            if self.now_s() - self.since_s > _RETURN_S:  # as after a rotation of the CA that it has missed
+                self._read_credentials()
             pause_s = min(1.5 * pause_s, _PAUSE_S_MAX / 8 if waits else _PAUSE_S_MAX)
 
     async def _wait_refused(self, listener: Listener) -> None:
@@ -407,6 +432,10 @@ class MemberLink:
             listener.drop_caches()
         self._fail_queued()
         await trio.sleep(_REFUSED_S)
+        self._read_credentials()
+
+    def _read_credentials(self) -> None:
+        """Adopts the credentials of a new line for the same export, if the file has them."""
         with contextlib.suppress(errors.InvalidArgument):
             found = credentials_file.read(self._path)
             if found.token != self.credentials.token and found[:2] == self.credentials[:2]:

@@ -174,7 +174,7 @@ class ClientServer:
                 await self.resources.store.barrier()
         except (trio.TooSlowError, errors.AspenError):
             for channel in self._channels.values():
-                self._leave(channel, "the member cannot reach a majority", keeps=True)
+                channel.give_up("the member cannot reach a majority", returns=False)
             return
         contact, former = self.contact(), self._contact
         self._contact = contact
@@ -192,10 +192,10 @@ class ClientServer:
             self._counts["revoked_total"] += not channel.is_leaving
             self._evict(channel, str(error), error)
         except errors.AspenError as error:
-            self._leave(channel, str(error), keeps=False)
+            self._leave(channel, str(error))
         else:
             if grant.stored.revision != channel.session.revision:
-                self._leave(channel, "the export was changed", keeps=False)
+                self._leave(channel, "the export was changed")
             elif trio.current_time() >= self._renews_at.get(key, float("inf")):
                 assert self._tasks is not None
                 self._tasks.start_soon(self._renew, key, grant)
@@ -213,10 +213,10 @@ class ClientServer:
 
     # --- ending ---
 
-    def _leave(self, channel: ClientChannel, cause: str, *, keeps: bool) -> None:
+    def _leave(self, channel: ClientChannel, cause: str) -> None:
         assert self._tasks is not None
-        channel.has_detached |= not keeps
-        self._tasks.start_soon(partial(channel.leave, cause, returns=False, syncs=not keeps))
+        channel.has_detached = True
+        self._tasks.start_soon(partial(channel.leave, cause, returns=False, syncs=True))
 
     def _evict(self, channel: ClientChannel, cause: str, refusal: errors.AspenError) -> None:
         channel.has_detached = True
@@ -227,7 +227,7 @@ class ClientServer:
         found = {key: row for key, row in self._rows().items() if which in (row["client"], row["id"])}
         for key in found:
             if key in self._channels:
-                self._leave(self._channels[key], "an administrator has evicted it", keeps=False)
+                self._leave(self._channels[key], "an administrator has evicted it")
             else:
                 self._end(key)
         self._counts["evicted_total"] += len(found)

@@ -5,6 +5,7 @@ close(2). When a member no longer has a handle, the changes through it that were
 so do its locks (the table in docs/clients.md).
 """
 
+import errno
 import logging
 import os
 from collections.abc import Callable, Collection
@@ -148,11 +149,15 @@ class RemoteFiles:
             raise errors.NoLocks(str(error)) from None
 
     async def unlock(self, inode: RemoteInode, owner: Lock) -> None:
+        """Releases a range. It counts as locked until the answer, so that a write which is still on its way
+        is not repeated at a member where the lock is lost.
+        """
         if self.may_have_locks(inode):
             file = self._file(inode, owner.handle)
-            self._release(file, partial(without_range, owner=owner, start=owner.start, end=owner.end))
-            with suppress(errors.NoQuorum, errors.AccessDenied):  # the session ends, and its locks with it
-                await file.call("unlock", _fields(owner))
+            change = partial(without_range, owner=owner, start=owner.start, end=owner.end)
+            # After these errors the member has no lock of this file, or its session ends.
+            with suppress(errors.NoQuorum, errors.AccessDenied, errors.Stale, errors.Lost):
+                await file.call("unlock", _fields(owner), done=lambda _: self._release(file, change))
 
     async def test_lock(self, inode: RemoteInode, wanted: Lock) -> Lock | None:
         found = (await self._file(inode, wanted.handle).call("test_lock", _fields(wanted))).result
@@ -174,8 +179,14 @@ class RemoteFiles:
 
         file = self.by_inode[inode][0]
         held = [lock for lock in self.held.get(file.key, ()) if is_owners(lock)]
-        self._release(file, lambda table: _without(table, is_owners))
-        return self.link.start(RemoteCall("close_locks", (held[0].handle, owner))) if held else None
+
+        def release(_: object = None) -> None:  # after the answer, as in `unlock`
+            self._release(file, lambda table: _without(table, is_owners))
+
+        if held:
+            return self.link.start(RemoteCall("close_locks", (held[0].handle, owner), done=release))
+        release()
+        return None
 
     def _release(self, file: "RemoteFile", change: Callable[[Table], Table]) -> None:
         _change(self.held, file.key, change)
@@ -213,6 +224,7 @@ class RemoteFile(OpenFile):
         self.appends = bool(flags & os.O_APPEND)
         self.content: bytes | None = None  # all of it
         self.changed_by = self.accepted_by = self.synced_by = 0
+        self.unanswered: dict[int, str] = {}  # the names of its changes that are on their way, by order
         self.late_error: errors.AspenError | None = None
         self.end: errors.AspenError | None = None
         self._has_lost_lock = self._is_recorded_changed = False
@@ -241,7 +253,7 @@ class RemoteFile(OpenFile):
         file = cls(files, inode, number, flags, opener)
         file.needs_flush, file._has_lost_lock = needs_flush, has_lost_lock
         file.changed_by = file.accepted_by = int(is_changed)
-        if has_loss or (is_changed and after_crash):
+        if has_loss or (is_changed and after_crash and inode.table.tree == FILES):
             file.late_error = errors.Lost("a write may have been lost under the previous daemon")
             file._writes_behind = False
         files.add(file)
@@ -261,11 +273,14 @@ class RemoteFile(OpenFile):
         self._files.with_content.pop(self, None)
 
     def lose_changes(self) -> None:
+        """Reports a loss through every descriptor of the file, since a program may sync through any."""
         self.synced_by = self.accepted_by
-        self._fail_late(errors.Lost(_CHANGES_LOST))
-        self._files.note_loss("files", self.inode)
+        if self.late_error is None:
+            self._files.note_loss("files", self.inode)
+        for file in self._files.by_inode.get(self.inode, ()) if self.key[0] == FILES else (self,):
+            file.fail_late(errors.Lost(_CHANGES_LOST))
 
-    def _fail_late(self, error: errors.AspenError) -> None:
+    def fail_late(self, error: errors.AspenError) -> None:
         self.late_error, self._writes_behind = self.late_error or error, False
         self._record()
 
@@ -307,20 +322,28 @@ class RemoteFile(OpenFile):
         try:
             return await self._link.run_call(call)
         except errors.BadHandle as error:
-            raise (self.end or errors.Lost(f"the member has lost this open file: {error}")) from None
+            raise self._reported(error) from None
+
+    def _reported(self, error: errors.AspenError) -> errors.AspenError:
+        if isinstance(error, errors.BadHandle):
+            error = self.end or errors.Lost(f"the member has lost this open file: {error}")
+        return error.with_traceback(None)
 
     def _change(self, name: str, arguments: tuple[Any, ...], *, is_repeatable: bool = True) -> RemoteCall:
-        """Returns a call that changes this file's bytes. Start it, and then call `_started`."""
+        """Returns a call that changes this file's bytes, for `_start`."""
         self.check_locks()
         return RemoteCall(name, arguments, (), is_repeatable, self._check_repeat, self._accepted)
 
-    def _started(self, order: int) -> None:
-        inode = self.inode
-        self.changed_by = inode.changed_by = order
+    def _start(self, call: RemoteCall) -> Signal:
+        inode, over = self.inode, self._link.start(call)
+        if call.error is None:
+            self.unanswered[call.order] = call.name
+        self.changed_by = inode.changed_by = call.order
         inode.attr = None
         self._files.data_changed(inode)
         if not self._is_recorded_changed:
             self._record()
+        return over
 
     def _check_repeat(self) -> None:
         self.check_locks()
@@ -328,10 +351,13 @@ class RemoteFile(OpenFile):
             raise errors.Lost(_CHANGES_LOST)
 
     def _accepted(self, call: RemoteCall) -> None:
+        self.unanswered.pop(call.order, None)
         if call.error is None:
             self.accepted_by = max(self.accepted_by, call.order)
         elif call.name == "write_behind":
-            self._fail_late(self.end or call.error)
+            if isinstance(call.error, errors.ClusterError | errors.LockLost):
+                self.lose_changes()
+            self.fail_late(self._reported(call.error))
             self.inode.table.mount.invalidate_data(self.inode.ino)
 
     def opened_changed(self, order: int) -> None:
@@ -339,12 +365,11 @@ class RemoteFile(OpenFile):
         self.changed_by = self.accepted_by = order
 
     async def _run_change(self, call: RemoteCall) -> Any:
-        over = self._link.start(call)
-        self._started(call.order)
-        await over.wait()
+        await self._start(call).wait()
         if call.error is not None:
-            self.late_error = None if isinstance(call.error, errors.Lost) else self.late_error  # reported now
-            raise (self.end or call.error).with_traceback(None)
+            if call.error.errno == errno.EIO:  # one error reports both
+                self._raise_late_error()
+            raise self._reported(call.error)
         return call.result
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -374,8 +399,7 @@ class RemoteFile(OpenFile):
         arguments = self.number, offset, bytes(data), appends
         call = self._change("write_behind" if is_behind else "write", arguments, is_repeatable=not appends)
         if is_behind:
-            self._link.start(call)
-            self._started(call.order)
+            self._start(call)
             await self._link.wait_sent(call)
             written = len(data)
         else:
@@ -383,7 +407,7 @@ class RemoteFile(OpenFile):
         if appends and not self.direct_io:  # another host's append may have come first
             self.inode.table.mount.invalidate_data(self.inode.ino)
         elif mapped:  # no FLUSH follows the write-back of a mapping
-            await self.call("flush", done=self._flushed)
+            await self._flush("flush")
         return written
 
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
@@ -407,9 +431,15 @@ class RemoteFile(OpenFile):
         found: int | None = (await self.call("seek", min(offset, FILE_BYTES_MAX), whence)).result
         return found
 
-    def _flushed(self, call: RemoteCall) -> None:
-        self.synced_by = max(self.synced_by, call.order)  # a failure is reported by this call
-        self._record()
+    async def _flush(self, name: str, *arguments: Any) -> None:
+        """Runs a call that commits the changes so far, except those that the member may run beside it."""
+        beside = [order - 1 for order, kind in self.unanswered.items() if kind != "write_behind"]
+
+        def done(call: RemoteCall) -> None:  # a failure is reported by this call
+            self.synced_by = max(self.synced_by, min(beside, default=call.order))
+            self._record()
+
+        await self.call(name, *arguments, done=done)
 
     async def flush(self, thread: int = 0) -> None:
         # A secret is stored when the process that opened it closes it.
@@ -420,13 +450,13 @@ class RemoteFile(OpenFile):
                 if is_secret
                 else (self.changed_by > self.synced_by)
             ):
-                await self.call("flush", done=self._flushed)
+                await self._flush("flush")
         finally:
             self._raise_late_error()
 
     async def sync(self, data_only: bool) -> None:
         try:
-            await self.call("fsync", bool(data_only), done=self._flushed)
+            await self._flush("fsync", bool(data_only))
         finally:
             self._raise_late_error()
 
