@@ -22,7 +22,8 @@ from aspenfs.vfs.tree import OpenFile
 class ViewContext(NamedTuple):
     """The inputs of an `EngineView`: the path of its mount, the engine, the engine's storage and a clock.
 
-    `empty_directories` exist only on this node. The daemon's successor inherits them.
+    `empty_directories` exist only on this node. The daemon's successor inherits them. `is_client` means that
+    the view serves one client mount.
     """
 
     mount: str
@@ -30,6 +31,7 @@ class ViewContext(NamedTuple):
     storage: EngineStorage
     clock: Clock
     empty_directories: dict[str, None]
+    is_client: bool = False
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to

@@ -9,6 +9,7 @@ child processes into one shell redirection becomes one version.
 
 import json
 import os
+import re
 import stat
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -40,8 +41,10 @@ from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 EMPTY_MAX: Final = 10_000  # directories, until the next mount
+CLIENT_EMPTY_MAX: Final = 1_000  # of one client mount
 FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
 SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
+_NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surrogates, which UTF-8 has not
 
 
 class KvSecretsView(EngineView):
@@ -52,6 +55,7 @@ class KvSecretsView(EngineView):
         self._mount, self._versions = place.mount, place.engine.versions
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._empty = place.empty_directories  # that were made here and have nothing in them yet
+        self._is_client = place.is_client
         self._writers: dict[str, list[SecretWriter]] = {}  # open files, by secret
         self._new: dict[str, SecretWriter] = {}  # secrets that were made here and have no version yet
 
@@ -87,11 +91,14 @@ class KvSecretsView(EngineView):
         options = {} if seen is None else {"options": {"cas": seen}}
         data = {"data": fields, **options} if self._is_versioned else fields
         try:
-            return (await who.request(SecretsOperation.UPDATE, self._data(secret), data)).version
+            response = await who.request(SecretsOperation.UPDATE, self._data(secret), data)
         except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
             if seen in (None, await self._newest(secret)):
                 raise
             raise errors.Conflict(f"{secret} has got another version since it was opened") from None
+        while self._empty and (secret := _parent(secret).rstrip("/")):
+            self._empty.pop(secret, None)
+        return response.version
 
     async def _newest(self, secret: str) -> int:
         """Returns the number of the newest version, deleted or not; 0 if there is none."""
@@ -229,14 +236,14 @@ class KvSecretsView(EngineView):
         shows it.
         """
         secret = secret_of(path)
-        if secret == path and self._has_below(path):
+        if secret == path and (path in self._empty or self._has_below(path)):
             raise errors.IsADirectory(path)
+        if await self._field(path) is not None:
+            raise errors.AccessDenied("a field is read-only: write the whole secret")
         newest = await self._newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
         overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
-        writer = SecretWriter(self, secret, who, b"", None if overwrites else newest)
-        self._new[secret] = writer
-        self._empty.pop(_parent(secret).rstrip("/"), None)
+        writer = self._new[secret] = SecretWriter(self, secret, who, b"", None if overwrites else newest)
         return writer
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
@@ -281,8 +288,10 @@ class KvSecretsView(EngineView):
     async def make_directory(self, who: Authorizer, path: str) -> None:
         if not who.may_create_below(self._data(path)):
             await who.check(SecretsOperation.CREATE, self._data(path))
-        if len(self._empty) >= EMPTY_MAX:
-            raise errors.NoSpace(f"{EMPTY_MAX} directories of secrets are empty: write something into them")
+        if self._has_below(path):  # or it raises NameTooLong
+            return
+        if len(self._empty) >= (most := CLIENT_EMPTY_MAX if self._is_client else EMPTY_MAX):
+            raise errors.NoSpace(f"{most} directories of secrets are empty: write something into them")
         self._empty[path] = None
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
@@ -312,8 +321,9 @@ class KvSecretsView(EngineView):
             raise errors.NotSupported("directories of secrets cannot be renamed")
         who.require(SecretsOperation.DELETE, self._data(secret))
         value, _ = await self._read(who, secret)
-        await self.write(who, target, value, None)
-        await who.request(SecretsOperation.DELETE, self._data(secret))
+        if target != secret:
+            await self.write(who, target, value, None)
+            await who.request(SecretsOperation.DELETE, self._data(secret))
 
 
 class SecretWriter(BufferedFile):
@@ -394,7 +404,7 @@ def _content(value: object) -> bytes:
 
 
 def _is_name(field: str) -> bool:
-    return bool(field) and field not in (".", "..") and "/" not in field and "\0" not in field
+    return field not in (".", "..") and _NAME.fullmatch(field) is not None
 
 
 def secret_of(path: str) -> str:

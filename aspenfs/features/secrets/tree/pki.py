@@ -42,7 +42,7 @@ class PkiView(EngineView):
     """Shows one PKI mount as files and directories that issue, sign and revoke certificates."""
 
     def __init__(self, place: ViewContext) -> None:
-        self._mount, self._engine, self._storage, self._clock, _ = place
+        self._mount, self._engine, self._storage, self._clock, *_ = place
 
     async def _ask(
         self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]

@@ -95,8 +95,11 @@ class SecretsTree(Tree):
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
 
     def for_client(self, client: CallerCredentials) -> "SecretsTree":
-        """Returns a tree for one client mount. It shares no inode and no open file with this one."""
-        return SecretsTree(self.core, self._makes, self._usage, client=client)
+        """Returns a tree for one client mount. It shares no inode and no open file with this one, and has
+        only KV engines, whatever is mounted at an exported path later.
+        """
+        makes = {key: make for key, make in self._makes.items() if key in (("", "kv"), ("", "kv-v1"))}
+        return SecretsTree(self.core, makes, self._usage, client=client)
 
     def inode_at(self, place: UserPath) -> int:
         """Returns the inode of a path without looking at what is there; `describe` is its inverse."""
@@ -150,6 +153,7 @@ class SecretsTree(Tree):
                     opened.storage(bytes.fromhex(mount.storage)),
                     self.core.clock,
                     self._table(f"secrets directories {mount.storage}"),
+                    self._client is not None,
                 )
             )
             self._areas[key] = area
@@ -222,13 +226,13 @@ class SecretsTree(Tree):
         if not above.path or self._is_above_mounts(above.path):
             return await super().lookup_all(ino, names)
         area, who, below = await self._at(above)
-        await area.prepare(below, [name.decode() for name in names])
+        await area.prepare(below, [_below("", name) for name in names])
         found: list[Attr | None] = []
         for name in names:
             try:
                 shown = await area.find(who, _below(below, name))
                 found.append(self._attr(self._child(ino, name, None), shown))
-            except errors.NotFound:
+            except (errors.NotFound, errors.NameTooLong):
                 found.append(None)
         return found
 
@@ -252,7 +256,10 @@ class SecretsTree(Tree):
             return [name.encode() for name in sorted(names | ({SYSTEM} if not path else set()))], None
         if ino not in self._listings:  # `Directories.names_held` prepares none; the kernel keeps no name here
             raise errors.Stale(f"no listing of {path} was begun")
-        shown, behind = self._listings[ino](behind or "", limit)
+        pager = (
+            self._listings.pop(ino) if self._client else self._listings[ino]
+        )  # a client prepares each page
+        shown, behind = pager(behind or "", limit)
         return [name.encode() for name in shown], behind
 
     def parent_of(self, ino: int) -> int:
