@@ -21,6 +21,7 @@ SESSION_S: Final = SESSION_TTL_MS / 1000  # for which a silent client keeps its 
 CALLS_MAX: Final = 64  # of one client that are not answered yet, without those that wait for a lock
 LOCK_WAITS_MAX: Final = 1024
 CALL_BYTES_MAX: Final = 8 * MIB  # of those calls, and of what they read; the last one may pass it
+COPIES_MAX: Final = 4  # among those calls
 DATA_BYTES_MAX: Final = 1 * MIB  # of one read or write
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + 64 * KIB
 ITEMS_MAX: Final = 4096  # of an array in a call; a path has fewer names
@@ -206,11 +207,15 @@ def check_call(value: Any) -> WireCall:
         raise errors.ProtocolError("a call that this member does not know")
     if not _CALLS[call.name](call.arguments) or not _PATH(call.path):
         raise errors.ProtocolError(f"the call {call.name} has invalid arguments")
+    if call.path and call.name == LOCK_WAIT:  # it counts against no bound of bytes
+        raise errors.ProtocolError("a wait for a lock has no path")
     return call
 
 
 def weight(name: str, arguments: Any, frame_bytes: int) -> int:
     """Returns what a call counts against CALL_BYTES_MAX."""
+    if name == "copy":  # it takes a step in each turn of the loop
+        return CALL_BYTES_MAX // COPIES_MAX
     return frame_bytes + (int(arguments[2]) if name == "read" else 0)
 
 

@@ -12,16 +12,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+import trio
+
 from aspenfs import errors
 from aspenfs.features.exports.core import protocol
-from aspenfs.features.exports.core.export import FILES, SECRETS
+from aspenfs.features.exports.core.export import FILES, KV, SECRETS
 from aspenfs.features.exports.core.protocol import XATTR_PREFIX, Reference, WireCall
 from aspenfs.features.exports.service.client_cache import ClientCache, Known
 from aspenfs.features.exports.service.permissions import READ, SEARCH, WRITE, access_of, check_mode
 from aspenfs.features.exports.service.session import Opened, Session
-from aspenfs.limits import FILE_BYTES_MAX
+from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs.filesystem import retry_refusal
-from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 from aspenfs.vfs.tree import (
     FALLOC_KEEP_SIZE,
@@ -51,6 +53,8 @@ _ALLOCATE_MODES: Final = frozenset(
         FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE,
     )
 )
+_COPY_BYTES_MAX: Final = 64 * MIB  # of one call, which runs to its end even after a revocation
+_STEPS_A_TURN: Final = 64  # of a path; one that needs a walk to the exported directory counts as 16
 _CURSORS_MAX: Final = 64  # listings of one connection that are read page by page at the same time
 
 
@@ -92,10 +96,26 @@ class ClientCall:
         self._member, self._user = session.member, session.user
         self._filesystem, self._coherence = session.member.filesystem, session.member.coherence
         self.entries: list[tuple[Known, int, Attr]] = []
+        self._used: list[Opened] = []
 
     def run(self) -> Awaitable[Any]:
         running: Awaitable[Any] = getattr(self, self._call.name)(*self._call.arguments)
         return running
+
+    def wire_entries(self) -> list[Any]:
+        return [
+            (known.number, known.ticket, attr[1:], known.scope.tree.birth_time_ns(known.ino))
+            for known, _, attr in self.entries
+        ]
+
+    def end(self) -> list[Opened]:
+        """Returns the files that were released during the call and that no other call uses, to be closed."""
+        unused = []
+        for opened in self._used:
+            opened.uses -= 1
+            if opened.is_released and not opened.uses:
+                unused.append(opened)
+        return unused
 
     # --- the inodes of a call ---
 
@@ -108,9 +128,14 @@ class ClientCall:
     async def _attr(self, known: Known) -> Attr:
         """Returns the attributes of an inode. Raises Stale if it has left the export, unless it is open."""
         attr = await known.scope.tree.getattr(known.ino)
-        if known.number not in self._session.open_counts and not known.scope.contains(known.path, known.ino):
+        if known.number not in self._session.open_counts and not known.is_inside():
             raise errors.Stale("this inode is no longer inside the export")
         return attr
+
+    def _check(self, known: Known, attr: Attr, access: int) -> Awaitable[None]:
+        """Raises AccessDenied unless the user has this access. For secrets the policies decide."""
+        binds_owner = not known.path.is_writable and known.path.tree != SECRETS
+        return self._user.check(known.scope.tree, attr, access, binds_owner=binds_owner)
 
     async def _existing(self, known: Known) -> Attr:
         """Like `_attr`, but an inode that is gone raises Stale, and the kernel looks its name up again."""
@@ -125,7 +150,7 @@ class ClientCall:
         attr = await self._attr(known)
         if not stat.S_ISDIR(attr.mode):
             raise errors.NotADirectory("not a directory")
-        await self._user.check(known.scope.tree, attr, access)
+        await self._check(known, attr, access)
         return attr
 
     async def _changing(self, reference: Reference) -> tuple[Known, Tree, Attr]:
@@ -177,16 +202,30 @@ class ClientCall:
             await self._member.files.tree.before_path(steps, ())
         else:
             await self._coherence.barrier()
-        if changed := [index for index, step in enumerate(path) if not await self._holds(*step)]:
-            raise ChangedSteps(changed)
+        changed, inside, work = list[int](), set[int](), 0
+        for index, (parent, name, child) in reversed(list(enumerate(path))):  # from the top down
+            if work >= _STEPS_A_TURN:
+                work = 0
+                await trio.lowlevel.checkpoint()
+            work += 1 if parent in inside else _STEPS_A_TURN // 4
+            if await self._holds(parent, name, child, inside):
+                inside.add(child)
+            else:
+                changed.append(index)
+        if changed:
+            raise ChangedSteps(changed[::-1])
 
-    async def _holds(self, parent: int, name: bytes, child: int) -> bool:
+    async def _holds(self, parent: int, name: bytes, child: int, inside: set[int]) -> bool:
+        """Whether a step holds. None does outside the export, or it would confirm guesses of names there.
+        `inside` has the numbers that need no check for that.
+        """
         above, below = self._cache.known.get(parent), self._cache.known.get(child)
         with suppress(errors.NotFound, errors.NotADirectory, errors.Stale):
             if below is not None and parent < 0:
                 return await below.scope.root(below.path) == below.ino
             if below is not None and above is not None and above.scope is below.scope:
-                return above.scope.tree.entry_is(above.ino, name, below.ino)
+                is_inside = parent in inside or above.is_inside()
+                return is_inside and above.scope.tree.entry_is(above.ino, name, below.ino)
         return False
 
     async def _change(self, operation: Callable[[], Awaitable[T]], *names: tuple[Known, bytes]) -> T:
@@ -198,6 +237,8 @@ class ClientCall:
     def _announce(self, tree: int, ino: int, *, data: bool) -> None:
         if tree != SECRETS:
             self._filesystem.announce(self._session.scopes[tree].tree, Invalidation(ino, data), self._cache)
+        if tree == KV:
+            self._cache.weigh(KV << protocol.TREE_SHIFT | ino)
 
     async def _commit(self) -> None:
         """Waits for the commit that a member with `nowsync` has not waited for. A client is not told of its
@@ -263,7 +304,7 @@ class ClientCall:
         found = None
         if cursor is None and behind is None and len(names) <= protocol.ENTRIES_MAX:
             with suppress(errors.AccessDenied):
-                await self._user.check(tree, attr, SEARCH)
+                await self._check(directory, attr, SEARCH)
                 found = await self._give_all(directory, names)
         self.entries.append((directory, changes, attr))
         return version, names, None if behind is None else self._cursors.keep(directory.number, behind), found
@@ -328,7 +369,7 @@ class ClientCall:
             raise errors.NoAttribute("a client reads only user.* attributes")
         if access == WRITE and stat.S_ISDIR(attr.mode):
             self._user.check_removal(attr, attr)
-        await self._user.check(known.scope.tree, attr, access)
+        await self._check(known, attr, access)
         return known
 
     async def getxattr(self, reference: Reference, name: bytes) -> bytes:
@@ -446,18 +487,21 @@ class ClientCall:
             self.entries.append((known, changes, attr))
         return target.direct_io, target.keep_cache, target.needs_flush, content
 
-    async def _open(self, known: Known, handle: int, flags: int) -> OpenFile:
+    async def _open(self, known: Known, handle: int, flags: int, *, is_again: bool = False) -> OpenFile:
         tree = known.scope.tree
         await self._coherence.before_read(tree, known.ino)
         attr = await self._existing(known)
         _check_regular(attr)
-        await self._user.check(tree, attr, access_of(flags))
-        self._session.check_room(known.path)
-        try:
-            target = await tree.open(known.ino, flags, self._user)
-        finally:
-            if flags & os.O_TRUNC:
-                self._announce(known.path.tree, known.ino, data=True)
+        if known.has_left:  # though another handle has it open
+            raise errors.Stale("this key is no longer inside the export")
+        if not (is_again and self._user.owns(attr)):
+            await self._check(known, attr, access_of(flags))
+        with self._session.opening():
+            try:
+                target = await tree.open(known.ino, flags, self._user)
+            finally:
+                if flags & os.O_TRUNC:
+                    self._announce(known.path.tree, known.ino, data=True)
         await self._add(known, handle, flags, target, is_changed=bool(flags & os.O_TRUNC))
         return target
 
@@ -483,7 +527,7 @@ class ClientCall:
         known = await self._find(reference, changes=bool(flags & os.O_ACCMODE))
         if known.path.tree == SECRETS:
             raise errors.Lost("this open secret was in the memory of another daemon")
-        await self._open(known, handle, flags)
+        await self._open(known, handle, flags, is_again=True)
         return None
 
     async def create(
@@ -493,13 +537,13 @@ class ClientCall:
         check_mode(mode)
         flags &= _OPEN_FLAGS
         parent, tree, _ = await self._changing(reference)
-        self._session.check_room(parent.path)
-        if name is None:
-            make = partial(tree.make_unnamed, parent.ino, mode, flags, self._user)
-            attr, target = await retry_refusal(self._coherence, make)
-        else:
-            create = partial(tree.create, parent.ino, name, mode, flags, self._user)
-            attr, target = await self._change(create, (parent, name))
+        with self._session.opening():
+            if name is None:
+                make = partial(tree.make_unnamed, parent.ino, mode, flags, self._user)
+                attr, target = await retry_refusal(self._coherence, make)
+            else:
+                create = partial(tree.create, parent.ino, name, mode, flags, self._user)
+                attr, target = await self._change(create, (parent, name))
         await self._add(self._give(parent, attr), handle, flags, target, is_changed=True)
         if flags & os.O_TRUNC:  # the file may have existed
             self._announce(parent.path.tree, attr.ino, data=True)
@@ -510,14 +554,21 @@ class ClientCall:
 
     # --- open files ---
 
-    def _readable(self, handle: int) -> Opened:
+    def _file(self, handle: int) -> Opened:
+        """Returns an open file, which stays open until the call has ended."""
         opened = self._session.file(handle)
+        opened.uses += 1
+        self._used.append(opened)
+        return opened
+
+    def _readable(self, handle: int) -> Opened:
+        opened = self._file(handle)
         if opened.flags & os.O_ACCMODE not in (os.O_RDONLY, os.O_RDWR):
             raise errors.BadHandle("not open for reading")
         return opened
 
     def _writable(self, handle: int, end: int) -> Opened:
-        opened = self._session.file(handle)
+        opened = self._file(handle)
         if opened.flags & os.O_ACCMODE not in (os.O_WRONLY, os.O_RDWR):
             raise errors.BadHandle("not open for writing")
         _check_end(end)
@@ -546,7 +597,7 @@ class ClientCall:
         """Writes bytes whose write(2) has returned. After a failure the following ones fail too, since they
         would land behind a gap.
         """
-        opened = self._session.file(handle)
+        opened = self._file(handle)
         if opened.failure is not None:
             raise opened.failure.with_traceback(None)
         try:
@@ -565,13 +616,13 @@ class ClientCall:
     async def seek(self, handle: int, offset: int, whence: int) -> int | None:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise errors.InvalidArgument("the kernel answers all other seeks itself")
-        return await self._session.file(handle).target.seek(offset, whence)
+        return await self._file(handle).target.seek(offset, whence)
 
     async def copy(
         self, handle: int, offset: int, target_handle: int, target_offset: int, length: int
     ) -> int:
         source, target = self._readable(handle), self._writable(target_handle, target_offset)
-        length = min(length, FILE_BYTES_MAX - max(offset, target_offset))
+        length = min(length, _COPY_BYTES_MAX, FILE_BYTES_MAX - max(offset, target_offset))
         if source.path.tree != target.path.tree:
             raise errors.NotSupported("a copy between trees is read and written")
         if source.number == target.number and abs(offset - target_offset) < length:
@@ -583,14 +634,14 @@ class ClientCall:
         )
 
     async def flush(self, handle: int) -> None:
-        opened = self._session.file(handle)
+        opened = self._file(handle)
         await opened.target.flush(0)
         await self._commit()
         if opened.fh and (known := self._cache.known.get(opened.number)) is not None:
             await self._give_again(known)
 
     async def fsync(self, handle: int, data_only: bool) -> None:
-        await self._session.file(handle).target.sync(data_only)
+        await self._file(handle).target.sync(data_only)
 
     async def release(self, handle: int) -> None:
         await self._session.release(handle, stores=True)
@@ -598,10 +649,10 @@ class ClientCall:
     # --- locks ---
 
     def _lock(self, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:
-        opened, (owner, is_flock, is_exclusive, start, end, _) = self._session.file(handle), fields
+        opened, (owner, is_flock, is_exclusive, start, end, _) = self._file(handle), fields
         if not opened.fh or not self._member.has_locks:
             raise errors.NoLocks("this file has no locks, or the member must be mounted again to share them")
-        if start > end:
+        if start > end or (is_flock and (start, end) != (0, END_MAX)):
             raise errors.InvalidArgument("not a range")
         lock = Lock(0, self._session.owner_of(owner), is_flock, is_exclusive, start, end, opened.fh, 0, 0)
         return opened, self._session.scopes[opened.path.tree].tree, lock
@@ -612,10 +663,11 @@ class ClientCall:
             os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
         ):
             raise errors.BadHandle("the file is not open for this kind of lock")
+        self._session.check_lock_room()
         await retry_refusal(self._coherence, partial(tree.lock, opened.ino, lock, waits=waits))
-        if self._session.handles.get(handle) is not opened:  # it was released while the call waited
-            tree.release_locks(opened.ino, handle=opened.fh)
+        if opened.is_released:  # while the call waited
             raise errors.BadHandle("the file was closed")
+        self._session.note_locks(opened, partial(with_lock, wanted=lock))
         opened.target.lock_granted()
         opened.pid = fields[-1]
 
@@ -624,6 +676,8 @@ class ClientCall:
 
     async def unlock(self, handle: int, fields: WireLock) -> None:
         opened, tree, lock = self._lock(handle, fields)
+        rest = partial(without_range, owner=lock, start=lock.start, end=lock.end)
+        self._session.note_locks(opened, rest, may_grow=False)
         await tree.unlock(opened.ino, lock)
 
     async def test_lock(self, handle: int, fields: WireLock) -> tuple[bool, int, int, int] | None:
@@ -638,8 +692,11 @@ class ClientCall:
 
     async def close_locks(self, handle: int, owner: int) -> None:
         """Releases the fcntl(2) locks of a process that closes a descriptor."""
-        opened = self._session.file(handle)
-        if released := opened.fh and self._filesystem.closed(opened.fh, self._session.owner_of(owner)):
+        opened, owner = self._file(handle), self._session.owner_of(owner)
+        self._session.note_locks(
+            opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0))
+        )
+        if released := opened.fh and self._filesystem.closed(opened.fh, owner):
             await released.wait()
 
     # --- the session ---

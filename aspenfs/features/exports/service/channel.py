@@ -19,7 +19,7 @@ from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.exports.core import protocol
-from aspenfs.features.exports.core.protocol import Attach, Goodbye, WireCall
+from aspenfs.features.exports.core.protocol import Attach, Goodbye, Notice, WireCall
 from aspenfs.features.exports.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.exports.service.client_cache import ClientCache
 from aspenfs.features.exports.service.session import Session
@@ -72,10 +72,19 @@ class ClientChannel(PeerChannel):
         super().end(cause, farewell)
 
     def notify(self, notice: tuple[Any, ...]) -> None:
+        if not self.cause:
+            self.push(frames.encode(PeerFrameType.NOTICE, notice))
+            self._check_unread()
+
+    def _check_unread(self) -> None:
         if self.queued_bytes > _QUEUED_BYTES_MAX:
             self.end("it does not read what it is sent")
-        elif not self.cause:
-            self.push(frames.encode(PeerFrameType.NOTICE, notice))
+
+    def _check_memory(self) -> None:
+        self._check_unread()
+        if not self.cache.trim_removed():
+            self.has_detached = True
+            self.end("it keeps too many removed keys open")
 
     # --- receiving ---
 
@@ -98,11 +107,11 @@ class ClientChannel(PeerChannel):
         if self._signals > _SIGNALS_MAX or kind not in (PeerFrameType.PING, PeerFrameType.CANCEL):
             raise errors.ProtocolError("a frame that a client does not send, or not so often")
         (number,) = frames.decode_numbers(payload, 1)
-        if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None:
+        if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None and not self.is_leaving:
             self._running.setdefault(number, trio.CancelScope()).cancel()
 
     def _take_call(self, call: WireCall, frame_bytes: int) -> None:
-        if call.name == protocol.LOCK_WAIT and not call.path:
+        if call.name == protocol.LOCK_WAIT:
             weight, is_allowed = None, self._lock_waits < protocol.LOCK_WAITS_MAX
         else:
             weight, count = protocol.weight(call.name, call.arguments, frame_bytes), len(self._weights)
@@ -120,6 +129,7 @@ class ClientChannel(PeerChannel):
 
     def _on_ping_interval(self) -> None:
         self._check_stall()
+        self._check_memory()
         self._alive_at, self._signals = trio.current_time(), 0
         self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
 
@@ -172,12 +182,16 @@ class ClientChannel(PeerChannel):
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         try:
             with scope:
-                outcome = await call.run()
+                result = await call.run()
+                outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))
         except errors.AspenError as error:
-            outcome = error
+            # An open file may keep the error, whose frames would keep the bytes of the call.
+            outcome, error.__context__ = error.with_traceback(None), None
         except Exception:
             log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
             outcome = errors.Lost("the member has failed at this call; its log has the cause")
+        if unused := call.end():
+            self._tasks.start_soon(self.session.close, unused)
         del self._running[wire.number]
         self.call_count += 1
         self.has_detached |= wire.name == "detach"
@@ -185,6 +199,7 @@ class ClientChannel(PeerChannel):
             self._changed.set()
         if not self.cause and not (self.is_leaving and scope.cancelled_caught):
             self._answer(wire.number, call, outcome)
+            self._check_memory()
 
     def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
         weight = self._weights.pop(number)
@@ -194,13 +209,11 @@ class ClientChannel(PeerChannel):
         if isinstance(outcome, errors.AspenError):
             self.push_now(frames.encode(PeerFrameType.FAILURE, (number, _failure(outcome))))
             return
-        entries = [
-            (known.number, known.ticket, attr[1:], known.scope.tree.birth_time_ns(known.ino))
-            for known, _, attr in call.entries
-        ]
-        self.push_now(*frames.encode_answer(number, "", (outcome, entries)))
-        for known, changes, _ in call.entries:
-            if known.changes != changes:  # while the call waited, so the client has got the notice too early
+        self.push_now(*outcome)
+        for known, changes, _ in call.entries:  # the client has got their notices too early
+            if known.number not in self.cache.known:
+                self.notify((Notice.UNBOUND, known.number))
+            elif known.changes != changes:
                 self.cache.changed(known, True)
 
     # --- ending ---
@@ -246,7 +259,7 @@ def _failure(error: errors.AspenError) -> dict[str, Any]:
     """Returns an error for the client. Its text may name things outside the export, so it stays here."""
     if isinstance(error, ChangedSteps):
         return {"name": "Stale", "message": "", "steps": error.indexes}
-    if isinstance(error, errors.StorageError | errors.Diverged):
+    if isinstance(error, errors.StorageError | errors.Diverged) and not isinstance(error, errors.Lost):
         log.error("clients: a call has failed: %s", error)
     kind = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
     return {"name": kind.__name__, "message": f"the member reports {kind.__name__}"}

@@ -15,15 +15,19 @@ from aspenfs.features.exports.core.export import FILES, KV, SECRETS, ExportPath
 from aspenfs.features.exports.core.protocol import PATH_ID_BYTES, TREE_SHIFT, Notice, Reference
 from aspenfs.features.exports.service.scopes import Scope
 from aspenfs.features.exports.service.session import HANDLES_MAX, Session
+from aspenfs.limits import MIB
 from aspenfs.vfs.tree import Invalidation, Tree
 
 INODES_MAX: Final = 2 * HANDLES_MAX  # of one connection; the client is told to drop the oldest one
+REMOVED_BYTES_MAX: Final = 32 * MIB  # of the removed keys among them
 _MAC_BYTES: Final = 16
 
 
 @dataclass(slots=True)
 class Known:
-    """An inode that the client was given. `changes` counts its invalidations."""
+    """An inode that the client was given. `changes` counts its invalidations. `has_left` marks a key that was
+    moved out of `path`, which its inode no longer shows once it is removed there.
+    """
 
     scope: Scope
     ino: int
@@ -31,6 +35,10 @@ class Known:
     path: ExportPath
     ticket: bytes
     changes: int = 0
+    has_left: bool = False
+
+    def is_inside(self) -> bool:
+        return not self.has_left and self.scope.contains(self.path, self.ino)
 
 
 class ClientCache:
@@ -43,6 +51,11 @@ class ClientCache:
         # The inodes that were invalidated since the last answer, each with whether its data was. Only an
         # answer fills the client's cache, so it needs no second notice before that.
         self._invalidated: dict[int, bool] = {}
+        self._removed: dict[int, int] = {}  # the sizes of removed keys by number, the oldest first
+        self._removed_bytes = 0
+        for opened in session.handles.values():
+            if opened.path.tree == KV:
+                self.weigh(self.keep(opened.path, opened.ino).number)
 
     # --- tickets ---
 
@@ -59,7 +72,9 @@ class ClientCache:
         scope, number = self._session.scopes[path.tree], path.tree << TREE_SHIFT | ino
         known = self.known.pop(number, None)
         if known is None or known.path != path:
-            known = Known(scope, ino, number, path, self._ticket(path, scope.describe(ino)))
+            has_left = path.tree == KV and not scope.contains(path, ino)  # it is open
+            ticket = b"" if has_left else self._ticket(path, scope.describe(ino))
+            known = Known(scope, ino, number, path, ticket, has_left=has_left)
             if path.tree != SECRETS:
                 self._filesystem.fronts.hold(self, scope.tree, ino)
         self.known[number] = known
@@ -99,6 +114,7 @@ class ClientCache:
     def _drop(self, number: int) -> None:
         known = self.known.pop(number)
         self._invalidated.pop(number, None)
+        self._removed_bytes -= self._removed.pop(number, 0)
         if known.path.tree != SECRETS:
             self._filesystem.fronts.release(self, known.scope.tree, known.ino)
         self.drop_if_unused(known.path, known.ino)
@@ -114,6 +130,23 @@ class ClientCache:
     def close(self) -> None:
         for number in list(self.known):
             self._drop(number)
+
+    # --- removed keys, whose content is in memory ---
+
+    def weigh(self, number: int) -> None:
+        """Records the size of a known inode of kv/ if it is removed. Call it after each change."""
+        size = self._session.member.kv.removed_bytes(self.known[number].ino) if number in self.known else 0
+        if size or number in self._removed:
+            self._removed_bytes += size - self._removed.get(number, 0)
+            self._removed[number] = size
+
+    def trim_removed(self) -> bool:
+        """Drops the oldest removed keys beyond their bound. Returns False if the open ones exceed it."""
+        if self._removed_bytes > REMOVED_BYTES_MAX:
+            for number in list(self._removed):
+                if number not in self._session.open_counts and self._removed_bytes > REMOVED_BYTES_MAX // 2:
+                    self._unbind(number)
+        return self._removed_bytes <= REMOVED_BYTES_MAX
 
     # --- notices ---
 
@@ -133,25 +166,32 @@ class ClientCache:
         base = self._bases[tree]
         if ino is not None:
             self.changed(self.known[base | ino], data)
+            if base:
+                self.weigh(base | ino)
         elif parent is not None:
             directory = self.known[base | parent]
             # A client caches no absent name. And it must not learn the names of a directory that has left.
-            if (child is None or base | child in self.known) and self._is_inside(directory):
+            if (child is None or base | child in self.known) and self._is_inside(directory, invalidation):
                 self._notify((Notice.NAME, directory.number, name))
             self.changed(directory, True)
 
-    def _is_inside(self, known: Known) -> bool:
-        try:
-            return known.scope.contains(known.path, known.ino)
-        except errors.AspenError:
-            return False
+    def _is_inside(self, directory: Known, change: Invalidation) -> bool:
+        files = self._session.member.files
+        if directory.scope is files:
+            return files.contains_at(change, directory.path, directory.ino)
+        return directory.is_inside()
 
     def invalidate_all(self) -> None:
         self._notify((Notice.EVERYTHING,))
 
     def inode_changed(self, tree: Tree, ino: int) -> None:
         known = self.known[self._bases[tree] | ino]
-        ticket = self._ticket(known.path, known.scope.describe(ino) if self._is_inside(known) else b"")
+        if known.path.tree != KV:  # only its inodes change their description
+            return
+        self.weigh(known.number)
+        is_inside = known.scope.contains(known.path, ino)
+        ticket = self._ticket(known.path, known.scope.describe(ino) if is_inside else b"")
+        known.has_left = not is_inside or (known.has_left and not ticket)
         if ticket != known.ticket:
             known.ticket = ticket
             self._notify((Notice.TICKET, known.number, ticket))

@@ -1,7 +1,7 @@
 """The checks of modes and owners that a kernel makes for a member's own mount, made for a client's calls.
 
-All calls of a client are those of its export's user, who has no supplementary group. The owner of an inode
-passes every check of its mode, since an owner may change the mode anyway.
+All calls of a client are those of its export's user, who has no supplementary group. Below a writable path
+the owner of an inode passes every check of its mode, since it may change the mode anyway.
 """
 
 import os
@@ -29,14 +29,15 @@ class ExportUser(NamedTuple):
     def owns(self, attr: Attr) -> bool:
         return self.uid in (0, attr.uid)
 
-    async def check(self, tree: Tree, attr: Attr, wanted: int) -> None:
+    async def check(self, tree: Tree, attr: Attr, wanted: int, *, binds_owner: bool = False) -> None:
         """Raises AccessDenied unless the mode or the ACL of an inode grants all `wanted` bits (acl(5))."""
         if self.owns(attr):
-            return
-        granted = attr.mode >> 3 if attr.gid == self.gid else attr.mode
-        with suppress(errors.NoAttribute, errors.NotSupported, errors.Stale):
-            entries = acl.parse(await tree.getxattr(attr.ino, acl.ACCESS))
-            granted = self._granted(entries, attr, wanted)
+            granted = attr.mode >> 6 if binds_owner and self.uid else wanted
+        else:
+            granted = attr.mode >> 3 if attr.gid == self.gid else attr.mode
+            with suppress(errors.NoAttribute, errors.NotSupported, errors.Stale):
+                entries = acl.parse(await tree.getxattr(attr.ino, acl.ACCESS))
+                granted = self._granted(entries, attr, wanted)
         if granted & wanted != wanted:
             raise errors.AccessDenied("the user of this export lacks the permission")
 
@@ -62,7 +63,8 @@ class ExportUser(NamedTuple):
 
     async def check_setattr(self, tree: Tree, attr: Attr, wanted: SetAttr, now_ns: int) -> SetAttr:
         """Returns the change that this user may make, except for its size. A client never changes an owner,
-        and never makes a program set-user-ID or set-group-ID.
+        and never makes a program set-user-ID or set-group-ID. A change of its mode, group or size clears
+        those bits: a mode that kept them could be applied after a write has cleared them.
         """
         if wanted.uid not in (None, attr.uid) or wanted.gid not in (None, attr.gid, self.gid):
             raise errors.NotPermitted("a client cannot change owners")
@@ -71,6 +73,10 @@ class ExportUser(NamedTuple):
                 raise errors.NotSupported("a symbolic link has no mode")
             if wanted.mode & ~attr.mode and not stat.S_ISDIR(attr.mode):
                 check_mode(wanted.mode)
+        if not stat.S_ISDIR(attr.mode) and (wanted.mode, wanted.gid, wanted.size) != (None, None, None):
+            mode = stat.S_IMODE(attr.mode) if wanted.mode is None else wanted.mode
+            if mode & SET_IDS:
+                wanted = wanted._replace(mode=mode & ~SET_IDS)
         wanted = check_setattr(attr, wanted._replace(ctime_ns=None), self, now_ns)
         if wanted.size is None:  # others than the owner may touch what they may write
             await self.check(tree, attr, WRITE)

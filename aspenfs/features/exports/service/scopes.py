@@ -50,6 +50,7 @@ class FilesScope:
 
     def __init__(self, tree: FilesTree) -> None:
         self.tree, self._store = tree, tree.store
+        self._last_walk: tuple[object, dict[ExportPath, bool]] = None, {}
 
     async def root(self, path: ExportPath) -> int:
         await self.tree.before_path(self.steps(path), ())
@@ -91,6 +92,17 @@ class FilesScope:
             except errors.NotFound:
                 return False
         raise errors.NameTooLong(f"a client reaches {_DEPTH_MAX} levels of directories")
+
+    def contains_at(self, change: Invalidation, path: ExportPath, ino: int) -> bool:
+        """Like `contains`, for the directory of a change. It walks once for all clients that are told."""
+        if self._last_walk[0] is not change:
+            self._last_walk = change, {}
+        found = self._last_walk[1]
+        if path not in found:
+            found[path] = False
+            with suppress(errors.AspenError):
+                found[path] = self.contains(path, ino)
+        return found[path]
 
     def describe(self, ino: int) -> bytes:
         return ino.to_bytes(6, "big")
@@ -140,6 +152,14 @@ class KvScope:
             return inode.prefix.startswith(prefix)
         # The key `a` is the file %value in the directory a/.
         return inode is not None and (inode.key is None or (inode.key + b"/").startswith(KEYS + prefix))
+
+    def removed_bytes(self, ino: int) -> int:
+        """Returns the size of a removed key, whose last content stays in memory while its inode is used."""
+        inode = self._space.inodes.by_ino.get(ino)
+        if not isinstance(inode, FileInode) or inode.orphan is None:
+            return 0
+        parts = inode.orphan.value, *inode.orphan.attributes.values()
+        return sum(len(part) for part in parts if not isinstance(part, int))
 
     def describe(self, ino: int) -> bytes:
         inodes = self._space.inodes

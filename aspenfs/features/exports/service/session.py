@@ -8,11 +8,12 @@ daemon's successor inherits. What a client has cached belongs to a connection (`
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from aspenfs import errors
+from aspenfs import errors, limits
 from aspenfs.features.exports.core.export import SECRETS, ExportPath
 from aspenfs.features.exports.core.protocol import TREE_SHIFT
 from aspenfs.features.exports.service.permissions import ExportUser
@@ -24,14 +25,14 @@ from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.seams import Clock
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.lock_table import Table
 from aspenfs.vfs.tree import OpenFile
 
 log = logging.getLogger(__name__)
 
 HANDLES_MAX: Final = 8192  # of one session
-DRAFTS_MAX: Final = (
-    16  # open secrets of one session, each of up to 1 MiB in memory, that are large or written
-)
+DRAFTS_MAX: Final = 16  # open secrets of one session that are large or written; each may take 1 MiB
+LOCKS_MAX: Final = 2 * HANDLES_MAX  # locked ranges of one session; the calls under way may pass it
 _SMALL_BYTES: Final = 4096
 
 
@@ -64,6 +65,8 @@ class Opened:
     pid: int = 0  # on the client, of the last process that took a lock through it
     is_changed: bool = False  # since it was opened
     failure: errors.AspenError | None = None  # of a write that the client has not waited for
+    uses: int = 0  # by calls under way
+    is_released: bool = False  # by the client; as under a kernel, the last of those calls closes it
 
     @property
     def ino(self) -> int:
@@ -85,6 +88,9 @@ class Session:
         self.handles: dict[int, Opened] = {}
         self.open_counts = Counter[int]()  # by number
         self.is_admitted, self._remote = False, ""
+        self._opening = 0  # calls under way that will add a handle
+        self._locks: dict[int, Table] = {}  # that it holds, by number; only for their count
+        self._lock_count = 0
 
     def admit(self, grant: Grant, remote: str) -> None:
         """Prepares the session for a new connection from the host `remote`."""
@@ -102,6 +108,26 @@ class Session:
         digest = hashlib.blake2b(owner.to_bytes(8, "big"), key=self.salt, digest_size=8).digest()
         return int.from_bytes(digest, "big")
 
+    def check_lock_room(self) -> None:
+        if self._lock_count >= LOCKS_MAX:
+            raise errors.NoLocks("this client has too many locks")
+
+    def note_locks(self, opened: Opened, change: Callable[[Table], Table], *, may_grow: bool = True) -> None:
+        """Records a change of the session's locks on a file. Without `may_grow` it raises NoLocks if that
+        adds a range beyond a bound, as an unlock does that splits one.
+        """
+        before = self._locks.get(opened.number, ())
+        after = change(before)
+        if not may_grow and len(after) > len(before):
+            self.check_lock_room()
+            if len(after) > limits.LOCKS_MAX:
+                raise errors.NoLocks(f"a file has at most {limits.LOCKS_MAX} locked ranges")
+        self._lock_count += len(after) - len(before)
+        if after:
+            self._locks[opened.number] = after
+        elif before:
+            del self._locks[opened.number]
+
     # --- open files ---
 
     def file(self, handle: int) -> Opened:
@@ -109,17 +135,26 @@ class Session:
             raise errors.BadHandle("this file is not open on the member")
         return self.handles[handle]
 
-    def check_room(self, path: ExportPath) -> None:
-        """Raises TooManyFiles if the client may open no more files below `path`."""
-        is_full = len(self.handles) >= HANDLES_MAX
-        if path.tree == SECRETS and not is_full:
-            secrets = (opened.target for opened in self.handles.values() if not opened.fh)
-            is_full = sum(map(_is_large, secrets)) >= DRAFTS_MAX
-        if is_full:
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Reserves the room for a file that is about to be opened. Raises TooManyFiles."""
+        if len(self.handles) + self._opening >= HANDLES_MAX:
             raise errors.TooManyFiles("this client has too many open files")
+        self._opening += 1
+        try:
+            yield
+        finally:
+            self._opening -= 1
 
     async def add(self, handle: int, opened: Opened) -> None:
-        """Registers an open file. One that has the same handle, from a call that is repeated, is released."""
+        """Registers an open file. One that has the same handle, from a call that is repeated, is released.
+        Raises TooManyFiles, and closes it, if it is one large secret too many.
+        """
+        if opened.path.tree == SECRETS and _is_large(opened.target):
+            secrets = (one.target for other, one in self.handles.items() if not one.fh and other != handle)
+            if sum(map(_is_large, secrets)) >= DRAFTS_MAX:
+                await _close_secret(opened.target, stores=False)
+                raise errors.TooManyFiles("this client has too many open secrets")
         filesystem, former = self.member.filesystem, self._remove(handle)
         if opened.path.tree != SECRETS:
             tree = self.scopes[opened.path.tree].tree
@@ -145,9 +180,6 @@ class Session:
     def _remove(self, handle: int) -> Opened | None:
         if (opened := self.handles.pop(handle, None)) is not None:
             self.member.records.pop((self.key, handle), None)
-            self.open_counts[opened.number] -= 1
-            if not self.open_counts[opened.number]:
-                del self.open_counts[opened.number]
         return opened
 
     async def release(self, handle: int, *, stores: bool) -> None:
@@ -156,24 +188,36 @@ class Session:
             await self._release(opened, stores=stores)
 
     async def _release(self, opened: Opened, *, stores: bool) -> None:
+        opened.is_released = True
+        if opened.uses:
+            return
+        self.open_counts[opened.number] -= 1
+        if not self.open_counts[opened.number]:
+            del self.open_counts[opened.number]
+        if opened.number in self._locks:
+            self.note_locks(opened, lambda table: tuple(lock for lock in table if lock.handle != opened.fh))
         if opened.fh:
             await self.member.filesystem.release(opened.fh)
-            return
-        if isinstance(opened.target, SecretWriter) and not stores:
-            opened.target.discard()
-        await opened.target.release()
+        else:
+            await _close_secret(opened.target, stores=stores)
 
     def take_all(self) -> list[Opened]:
         """Removes all open files from the session and from the ledger, for `close`."""
         return [opened for handle in list(self.handles) if (opened := self._remove(handle))]
 
     async def close(self, files: Iterable[Opened]) -> None:
-        """Closes the files of a session that has ended, which frees their locks."""
+        """Closes files that the session no longer has, which frees their locks."""
         for opened in files:
             try:
                 await self._release(opened, stores=False)
             except errors.AspenError as error:
                 log.warning("clients: a file of an ended session was not closed: %s", error)
+
+
+async def _close_secret(secret: OpenFile, *, stores: bool) -> None:
+    if isinstance(secret, SecretWriter) and not stores:
+        secret.discard()
+    await secret.release()
 
 
 def _is_large(secret: OpenFile) -> bool:
