@@ -10,6 +10,7 @@ request comes. Otherwise each loop iteration of a daemon that does other work, s
 would pass through the holder (ADR 0003 has the cost).
 """
 
+import contextvars
 import os
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
@@ -99,7 +100,8 @@ class WorkerTurns:
     def _start(self, loop: SessionLoop, args: tuple[object, ...], name: str | None) -> None:
         assert self.nursery is not None
         self._holder = worker = _Worker()
-        self.nursery.start_soon(self._work, worker, loop, args, name=name)
+        # A handler that suspends starts the next worker, which must not inherit its context variables.
+        contextvars.Context().run(self.nursery.start_soon, self._work, worker, loop, args, name=name)
 
     async def _work(self, worker: _Worker, loop: SessionLoop, args: tuple[object, ...]) -> None:
         worker.task = trio.lowlevel.current_task()
