@@ -31,6 +31,7 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 _LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
 _SECRET_ATTR_S: Final = 0.05  # as on a member: no notice tells of a secret's change
 _TIME_MAX: Final = (1 << 63) - 1
+_NAMESPACES: Final = (XATTR_PREFIX, b"trusted.", b"security.", b"system.")  # of xattr(7)
 
 
 class RemoteTree(Tree):
@@ -402,6 +403,8 @@ class RemoteTree(Tree):
     # --- extended attributes ---
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
+        if not name.startswith(_NAMESPACES):
+            raise errors.NotSupported(f"no extended attribute begins like {name!r}")
         if not name.startswith(XATTR_PREFIX) or ino in self._inodes.stems:  # the kernel asks at each write
             raise errors.NoAttribute(name)
         return bytes((await self._call("getxattr", self._inodes.find(ino), name)).result)
