@@ -146,7 +146,7 @@ class FileSystem:
             if tree is self.inodes.root_tree:
                 tree, attr = await self.inodes.walk(tree, ino, name)
             elif tree.is_remote:
-                attr = await self._lookup_remote(parent, partial(tree.lookup_by, ino, name, caller))
+                attr = await self._lookup_remote((parent, name), partial(tree.lookup_by, ino, name, caller))
             else:
                 attr = await tree.lookup_by(ino, name, caller)
         except errors.NotFound:
@@ -169,10 +169,13 @@ class FileSystem:
             timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
         return inode, timeouts, attr
 
-    async def _lookup_remote(self, parent: int, lookup: Callable[[], Awaitable[Attr]]) -> Attr:
+    async def _lookup_remote(self, name: Name, lookup: Callable[[], Awaitable[Attr]]) -> Attr:
         """Looks a name up at a member. That checks the path only if the name is absent."""
+        if self.paths.is_cached(name):
+            with suppress(errors.NotFound):  # it has most probably just expired, so its path is not sent
+                return await lookup()
         try:
-            return await self.paths.with_cached_path([parent], lookup)
+            return await self.paths.with_cached_path([name[0]], lookup)
         except PathChanged:
             raise errors.NotFound("no such name in this directory") from None
 
