@@ -22,6 +22,7 @@ from aspenfs.kv.types import (
     Record,
     append,
     compare_create_revision,
+    compare_mod_revision,
     cut,
     merge,
     patch,
@@ -32,7 +33,9 @@ from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile, is_write_back, must_append_whole
 
 
-async def edit(space: KeySpace, inode: FileInode, request: int, changes: Attributes, *edits: Edit) -> int:
+async def edit(
+    space: KeySpace, inode: FileInode, request: int, changes: Attributes, *edits: Edit, appends: bool = False
+) -> int:
     """Applies edits, and then changes of attributes, to a file's key, or to its content in memory if it was
     unlinked. Returns the revision, or 0 for an unlinked file.
 
@@ -41,15 +44,19 @@ async def edit(space: KeySpace, inode: FileInode, request: int, changes: Attribu
     """
     if request in space.edits.inherited and (revision := await space.edits.applied_at(request)):
         return revision
+    # A client repeats its call at another member, and goes on. This proposal must not land after that.
+    is_fenced = not request and not space.store.alone and not appends
     locks, edits = space.locks, (*edits, set_attributes(changes))
     fence = None if locks is None else locks.fence(inode)
     retry = Retry()
     while retry.attempt():
         fences = () if locks is None else locks.fence_compares(inode, fence)
-        if space.record(inode) is None or inode.key is None:
+        if (record := space.record(inode)) is None or inode.key is None:
             inode.orphan = _edited(space.content(inode), edits)
             return 0
         key = inode.key
+        if is_fenced:
+            fences = [*fences, compare_mod_revision(key, EQUAL, record.mod_revision)]
         space.edits.note(request, key, changes)
         result = await space.commit(
             TxnPart(
@@ -113,7 +120,9 @@ class KVFile(OpenFile):
                 raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
             data = data[:room]
         written = append(data) if appends else patch(offset, data)
-        revision = await edit(space, inode, self.request, stamp(space.clock.time_ns()), written)
+        revision = await edit(
+            space, inode, self.request, stamp(space.clock.time_ns()), written, appends=appends
+        )
         if appends and not space.store.alone:
             record = space.record(inode)
             if record is None or record.mod_revision != revision or len(record.value) != believed + len(data):
