@@ -98,7 +98,12 @@ class RemoteTree(Tree):
         inode = self._inodes.find(ino)
         if inode.attr is not None and self._left_s(inode):
             return inode.attr
-        call = await self._call("getattr", inode)
+        try:
+            call = await self._call("getattr", inode)
+        except errors.NotFound:
+            if inode in self._files.by_inode and self.checks_paths:
+                raise errors.Stale("this file was removed before another member could open it") from None
+            raise
         return self._entry(call)._replace(ino=ino)
 
     def birth_time_ns(self, ino: int) -> int:
