@@ -101,7 +101,8 @@ class WorkerTurns:
         assert self.nursery is not None
         self._holder = worker = _Worker()
         # A handler that suspends starts the next worker, which must not inherit its context variables.
-        contextvars.Context().run(self.nursery.start_soon, self._work, worker, loop, args, name=name)
+        nursery = self.nursery
+        contextvars.Context().run(lambda: nursery.start_soon(self._work, worker, loop, args, name=name))
 
     async def _work(self, worker: _Worker, loop: SessionLoop, args: tuple[object, ...]) -> None:
         worker.task = trio.lowlevel.current_task()
