@@ -12,18 +12,23 @@ import pytest
 
 from tests.mount import forking
 from tests.mount.clusters import Cluster
+from tests.mount.fleets import Fleet, exporting_cluster
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.places import Place, ext4_directory
+from tests.mount.posix.on_client import ON_CLIENT, is_left_out
 
 SMALL_DISK_BYTES: Final = 384 << 20  # 128 MiB are for the log, 48 are kept back
 _numbers: Final = itertools.count(1)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents:
             item.add_marker("mount")
+    if ON_CLIENT:
+        config.hook.pytest_deselected(items=[item for item in items if is_left_out(item)])
+        items[:] = [item for item in items if not is_left_out(item)]
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -43,11 +48,19 @@ def unforked() -> Iterator[None]:
 @pytest.fixture(scope="session" if "ASPEN_TEST_NODES" in os.environ else "module")
 def shared_mount() -> Iterator[Mount]:
     """One mount for the tests of a file; with ASPEN_TEST_NODES=3 that of a follower of three,
-    with 1 that of a node alone that has a network. Those take longer to make, so all files share them."""
+    with 1 that of a node alone that has a network. With ASPEN_TEST_CLIENT too, it is that of a client of
+    this node (`posix/on_client.py`). Those take longer to make, so all files share them."""
     assert os.path.exists("/dev/fuse"), "no /dev/fuse: load the fuse module, or run `tools/test --fast`"
     nodes = int(os.environ.get("ASPEN_TEST_NODES", "0"))
+    mode = os.environ.get("ASPEN_TEST_MODE", "wsync")
+    if ON_CLIENT:
+        layout = f"c{nodes} {os.environ['ASPEN_TEST_CLIENT']}"
+        with exporting_cluster(nodes, mode=mode) as cluster, Fleet(cluster, layout) as fleet:
+            fleet.rest()
+            yield fleet[1]
+        return
     if nodes:
-        with Cluster(nodes, mode=os.environ.get("ASPEN_TEST_MODE", "wsync")) as cluster:
+        with Cluster(nodes, mode=mode) as cluster:
             cluster.start().rest()
             yield cluster[nodes]
         return

@@ -5,7 +5,8 @@ returned, or its errno) must be the same, and so must, now and then, the whole t
 its seed and number of steps alone, so a failure can be run again.
 
 The directory that is tried may be there on several mounts: each call is made on one of them. That is for
-mounts with consistency=strict, where no kernel knows anything but what it asks for. And the calls may be
+mounts with consistency=strict, where no kernel knows anything but what it asks for, or for mounts that
+catch up before they take their turn: a difference then shows a missing invalidation. And the calls may be
 those of several users, each made as one of them.
 
 The first third of a run stays on the first mount, which so gets delegations. The second third changes the
@@ -57,13 +58,24 @@ class Difference(AssertionError):
 
 class Differential:
     """A run: random calls in `right` and in `tried`, two empty directories; `again` are other mounts' paths
-    of the latter. With `users` not all of them are root's.
+    of the latter. With `users` not all of them are root's. With `clients` none is one that an export refuses.
+    `catch_up` is called with the index of a mount that gets the next call; it waits for the invalidations of
+    that mount's kernel.
 
     Symbolic links lead to `../a`, so the parents of the two directories must be alike too."""
 
     def __init__(
-        self, right: Path, tried: Path, seed: int, again: Sequence[Path] = (), *, users: bool = False
+        self,
+        right: Path,
+        tried: Path,
+        seed: int,
+        again: Sequence[Path] = (),
+        *,
+        users: bool = False,
+        clients: bool = False,
+        catch_up: Callable[[int], None] | None = None,
     ) -> None:
+        self.catch_up = catch_up
         self.roots = (str(right), str(tried))
         self.mounts = [str(tried), *map(str, again)]
         self.rng = random.Random(seed)
@@ -109,6 +121,9 @@ class Differential:
         self.modes = MODES_OF_USERS if users else MODES
         self.owners = (-1, 0, 7, 1000, 1001) if users else (-1, 0, 7)
         self.groups = (-1, 0, 500, 7, 1000) if users else (-1, 0, 500)
+        self.new_modes = (0o644, 0o600, 0o777, 0o755 if clients else 0o4755)
+        if clients:
+            self.modes, self.owners, self.groups = [mode & 0o1777 for mode in MODES], (-1, 0), (-1, 0)
         self.users = USERS if users else None
         if users:
             self.actions += [(4, self.access), (3, self.touch), (6, self.chmod), (4, self.chown)]
@@ -149,6 +164,8 @@ class Differential:
                     os.fsync(descriptor)
             self.history.append(f"{self.step}: on mount {self.mounts.index(mount) + 1}")
             self.roots = (right, mount)
+            if self.catch_up is not None:
+                self.catch_up(self.mounts.index(mount))
 
     # --- both places ---
 
@@ -244,7 +261,7 @@ class Differential:
         if flags & os.O_CREAT == 0:
             flags &= ~os.O_EXCL
         flags |= os.O_NONBLOCK | os.O_NOFOLLOW * (self.rng.random() < 0.1)
-        mode = self.rng.choice((0o644, 0o600, 0o777, 0o4755))
+        mode = self.rng.choice(self.new_modes)
         descriptors: list[int] = []
 
         def call(root: str) -> Outcome:

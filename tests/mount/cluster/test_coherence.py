@@ -580,7 +580,8 @@ for n in range(100):
 def test_a_write_past_the_pages_that_is_to_be_synced_waits_for_a_majority(
     cluster: Cluster, mode: str, size: int
 ) -> None:
-    first, *others = cluster
+    first = cluster[1]
+    others = [node for node in cluster.living if node is not getattr(first, "served_by", first)]
     if mode == "strict":
         first.stop()
         first.start(f"consistency=strict,{first.options}".rstrip(","))

@@ -16,6 +16,7 @@ from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.cluster.locking import KINDS
 from tests.mount.cluster.test_coherence import ORPHANS_S, holding, orphans, until
 from tests.mount.clusters import Cluster, Node
+from tests.mount.fleets import FleetClient
 from tests.mount.mounting import ROOT
 from tests.sizes import sized
 
@@ -118,22 +119,24 @@ def test_of_three_cron_jobs_one_runs(cluster: Cluster) -> None:
 
 def test_a_killed_holder_and_an_interrupted_waiter_leave_nothing_behind(cluster: Cluster) -> None:
     first, second, third = cluster
+    member = cluster.living[-1]
     first.sh("echo 0 > files/f")
     with running(first, "hold", "flock", "files/f") as holder:
         assert says(holder) == "locked"
         assert not is_free(second)
-        third.catch_up()
-        shown = third.sh("cat cluster/locks")
-        assert "n1" in shown
+        member.catch_up()
+        shown = member.sh("cat cluster/locks")
         assert "flock  exclusive  all" in shown
-        assert str(holder.pid) in shown
+        # A client's lock is shown as its member's, without a process.
+        host, pid = (first.served_by, 0) if isinstance(first, FleetClient) else (first, holder.pid)
+        assert shown.splitlines()[1].split()[1:3] == [f"n{host.number}", str(pid)]
         # SIGTERM, as timeout(1) sends it, while it waits.
         assert second.sh("timeout 1 flock files/f true || echo $?") == "124\n"
-        cluster.wait_for(lambda: "waits" not in third.sh("cat cluster/locks"))
+        cluster.wait_for(lambda: "waits" not in member.sh("cat cluster/locks"))
         holder.kill()
         holder.wait()
         assert third.sh("flock files/f echo mine") == "mine\n"
-    cluster.wait_for(lambda: not third.sh("cat cluster/locks"))
+    cluster.wait_for(lambda: not member.sh("cat cluster/locks"))
 
 
 def test_a_key_is_locked_as_a_file_is(cluster: Cluster) -> None:
@@ -142,7 +145,8 @@ def test_a_key_is_locked_as_a_file_is(cluster: Cluster) -> None:
     with running(first, "hold", "flock", "kv/f") as holder:
         assert says(holder) == "locked"
         assert not is_free(second, "kv/f")
-        assert first.sh("find kv -inum $(awk 'NR == 2 { print $1 }' cluster/locks)") == "kv/f\n"
+        if not isinstance(first, FleetClient):  # a client has no cluster/
+            assert first.sh("find kv -inum $(awk 'NR == 2 { print $1 }' cluster/locks)") == "kv/f\n"
     cluster.wait_for(lambda: is_free(second, "kv/f"))
 
 

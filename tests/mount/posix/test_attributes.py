@@ -26,6 +26,7 @@ from tests.mount.posix.calls import (
     touch,
     utimensat,
 )
+from tests.mount.posix.on_client import NEW_OWNER
 
 SUID, SGID, STICKY = 0o4000, 0o2000, 0o1000
 
@@ -257,7 +258,7 @@ def test_which_times_move_of_a_file(here: Path) -> None:
     assert times.moved_by(lambda: os.ftruncate(descriptor, 200)) == "mc", "ftruncate(2) to the same size"
     assert times.moved_by(lambda: os.truncate(path, 100)) == "mc"
     assert times.moved_by(lambda: os.fchmod(descriptor, 0o600)) == "c"
-    assert times.moved_by(lambda: os.chown(path, USER, USER)) == "c"
+    assert times.moved_by(lambda: os.chown(path, NEW_OWNER, NEW_OWNER)) == "c"
     assert times.moved_by(lambda: os.link(path, here / "second")) == "c"
     assert times.moved_by(lambda: os.unlink(here / "second")) == "c"
     assert times.moved_by(lambda: os.setxattr(path, "user.x", b"y")) == "c"

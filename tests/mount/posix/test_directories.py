@@ -9,6 +9,7 @@ import pytest
 
 from tests.mount.places import Place
 from tests.mount.posix.calls import USER, Directory, as_user, error, in_child, mode_of, touch
+from tests.mount.posix.on_client import NEW_OWNER
 from tests.sizes import sized
 
 # --- mkdir ---
@@ -144,10 +145,10 @@ def test_an_open_directory_may_be_removed(here: Path) -> None:
     assert os.fstat(descriptor).st_nlink == 0
     assert os.listdir(descriptor) == []
     os.fchmod(descriptor, 0o2711)
-    os.fchown(descriptor, USER, -1)
+    os.fchown(descriptor, NEW_OWNER, -1)
     os.utime(descriptor, ns=(5, 6))
     found = os.fstat(descriptor)
-    assert (found.st_mode, found.st_uid, found.st_mtime_ns) == (stat.S_IFDIR | 0o2711, USER, 6)
+    assert (found.st_mode, found.st_uid, found.st_mtime_ns) == (stat.S_IFDIR | 0o2711, NEW_OWNER, 6)
     os.close(descriptor)
 
 

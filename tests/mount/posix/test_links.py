@@ -8,6 +8,7 @@ from pathlib import Path
 from tests.mount.mounting import Mount
 from tests.mount.places import Place
 from tests.mount.posix.calls import OTHER, USER, as_user, error, mode_of, tick, touch
+from tests.mount.posix.on_client import NEW_OWNER
 
 # --- unlink ---
 
@@ -57,7 +58,7 @@ def test_an_unlinked_file_lives_while_it_is_open(here: Path) -> None:
     os.pwrite(descriptor, b"more", 100_000)
     os.ftruncate(descriptor, 100_002)
     os.fchmod(descriptor, 0o600)
-    os.fchown(descriptor, USER, USER)
+    os.fchown(descriptor, NEW_OWNER, NEW_OWNER)
     os.utime(descriptor, ns=(1, 2))
     os.setxattr(descriptor, "user.x", b"y")
     assert os.getxattr(descriptor, "user.x") == b"y"
@@ -66,7 +67,7 @@ def test_an_unlinked_file_lives_while_it_is_open(here: Path) -> None:
     assert (found.st_size, found.st_mode & 0o777, found.st_uid, found.st_mtime_ns) == (
         100_002,
         0o600,
-        USER,
+        NEW_OWNER,
         2,
     )
     assert os.pread(descriptor, 10, 99_998) == b"\0\0mo"
@@ -199,8 +200,8 @@ def test_symbolic_links_are_followed_and_not_followed(here: Path) -> None:
     assert (here / "link" / "up").read_bytes() == b"data"
     os.chmod(here / "link" / "up", 0o640)
     assert mode_of(here / "directory" / "file") == 0o640
-    os.chown(here / "link", USER, USER, follow_symlinks=False)
-    assert os.lstat(here / "link").st_uid == USER
+    os.chown(here / "link", NEW_OWNER, NEW_OWNER, follow_symlinks=False)
+    assert os.lstat(here / "link").st_uid == NEW_OWNER
     assert os.stat(here / "link").st_uid == 0
     os.utime(here / "link", ns=(5, 6), follow_symlinks=False)
     assert os.lstat(here / "link").st_mtime_ns == 6

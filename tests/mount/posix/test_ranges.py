@@ -28,6 +28,7 @@ from tests.mount.posix.calls import (
     tick,
     touch,
 )
+from tests.mount.posix.on_client import NEW_OWNER, ON_CLIENT
 
 KIB, MIB = 1 << 10, 1 << 20
 PUNCH = PUNCH_HOLE | KEEP_SIZE
@@ -348,7 +349,7 @@ def test_a_birth_time_stays(here: Path) -> None:
     os.utime(here / "file", ns=(0, 0))
     touch(here / "directory" / "below")
     for name in names:
-        os.lchown(here / name, USER, USER)
+        os.lchown(here / name, NEW_OWNER, NEW_OWNER)
         os.rename(here / name, here / f"{name}-moved")
     os.link(here / "file-moved", here / "second")
     assert [birth_time_ns(here / f"{name}-moved") for name in names] == born
@@ -371,7 +372,7 @@ def test_other_trees_refuse_without_ending_it_for_files(mount: Mount) -> None:
         assert os.lseek(file, 10, os.SEEK_DATA) == 10
         assert os.lseek(file, 10, os.SEEK_HOLE) == len(DATA) + 10
         assert error(os.lseek, file, 2 * MIB, os.SEEK_DATA) == "ENXIO"
-    for tree in ("kv", "cluster"):
+    for tree in ("kv",) if ON_CLIENT else ("kv", "cluster"):
         assert error(os.open, mount.mountpoint / tree, os.O_TMPFILE | os.O_RDWR) == "EOPNOTSUPP"
         assert birth_time_ns(mount.mountpoint / tree) is None
     with opened(value, os.O_RDONLY) as source, opened(here / "value") as target:

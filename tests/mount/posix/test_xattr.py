@@ -6,6 +6,7 @@ from pathlib import Path
 
 from tests.mount.places import Place
 from tests.mount.posix.calls import USER, as_user, error, libc, touch
+from tests.mount.posix.on_client import ON_CLIENT
 
 
 def test_set_get_list_remove(here: Path) -> None:
@@ -113,8 +114,9 @@ def test_directories_have_them_and_symbolic_links_do_not(here: Path) -> None:
     assert error(os.setxattr, here / "link", "user.x", b"y", follow_symlinks=False) == "EPERM"
     assert error(os.getxattr, here / "link", "user.x", follow_symlinks=False) in ("EPERM", "ENODATA")
     assert os.listxattr(here / "link", follow_symlinks=False) == []
-    os.setxattr(here / "link", "trusted.x", b"z", follow_symlinks=False)
-    assert os.getxattr(here / "link", "trusted.x", follow_symlinks=False) == b"z"
+    if not ON_CLIENT:
+        os.setxattr(here / "link", "trusted.x", b"z", follow_symlinks=False)
+        assert os.getxattr(here / "link", "trusted.x", follow_symlinks=False) == b"z"
     os.mkfifo(here / "fifo")
     assert error(os.setxattr, here / "fifo", "user.x", b"y") == "EPERM"
 

@@ -1,0 +1,300 @@
+"""Coherence with clients among three hosts: the members' tests of coherence, paths and locks, and what only
+the caches of clients add.
+
+A usual run has the tests of USUAL. With --long every test runs in every layout, and with
+`ASPEN_TEST_LAYOUTS="1 m1 c1 c1,3 c1 m1 c3"` in those.
+"""
+
+import os
+import re
+import shutil
+import stat
+import subprocess
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from aspenfs.features.exports.core.protocol import ENTRIES_MAX, NAMES_MAX
+from aspenfs.features.exports.service.client_cache import INODES_MAX
+from tests.mount.cluster import test_coherence, test_locks, test_paths
+from tests.mount.cluster.test_mounts_inside import MOUNTED, Container
+from tests.mount.clusters import Cluster, Node
+from tests.mount.differential import Differential
+from tests.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
+from tests.mount.posix.calls import Directory
+from tests.sizes import sized
+
+pytestmark = pytest.mark.mount
+SMALL_LOG = True
+
+# The number of members, of which the second has `nowsync`; and the hosts, as `Fleet` takes them. Most tests
+# change something on their first host and look on the second; those of paths look on the third.
+LAYOUTS: Final = (
+    "1 m1 c1 c1",
+    "1 c1 m1 c1",
+    "1 c1 c1 m1",
+    "3 c1 c1 m1",
+    "3 c1 m3 m2",
+    "3 m2 c1 c2",
+    "3 c2 m2 c2",
+    "3 m1 c1 c3 strict",
+    "3 m1 c1 c3 subtree",
+)
+USUAL: Final = {
+    "1 m1 c1 c1": "every_kind_of_change|random_calls|lock_file|closed_anywhere|sqlite|by_fcntl|inside_a",
+}
+# The layouts of the tests that do not run in all of them.
+ONLY: Final = {
+    "close_without_a_quorum": "none: a client waits longer, for another member",
+    "was_alone_relies_on_nothing|alone_with_a_network|keeps_locks_for_itself": "none: own clusters",
+    "synced_waits_for_a_majority": "3 c1 c1 m1",  # the first host is a client of one of three
+    "killed_daemon|was_cut_off": "3 c1 c1 m1",  # they wait for the end of the first host's session
+    "a_key_is_locked": "(?!.*subtree).*",  # it reads cluster/ on its first host
+    "strict_mount_reads": r". .. c.*",  # it mounts its second host again
+    # The rest take long.
+    "count_under|do_not_hang|git_in_one|after_its_name_went": "1 c1 c1 m1|3 m2 c1 c2",
+    "every_kind_of_change|after_a_change_elsewhere": "(?!.*strict).*",  # they test caches, and it has none
+    "inside_a_client|large_directory": "1 m1 c1 c1|3 m2 c1 c2",
+    "more_names_than_a_member_records": "1 m1 c1 c1",
+}
+globals().update(
+    (name, test)
+    for module in (test_coherence, test_paths, test_locks)
+    for name, test in vars(module).items()
+    if name.startswith("test_")
+)
+
+
+def layouts_of(test: str) -> list[str]:
+    if "ASPEN_TEST_LAYOUTS" in os.environ:
+        layouts = os.environ["ASPEN_TEST_LAYOUTS"].split(",")
+    else:
+        layouts = [one for one in LAYOUTS if sized(0, long=1) or re.search(USUAL.get(one, "^$"), test)]
+    wanted = next((wanted for tests, wanted in ONLY.items() if re.search(tests, test)), ".*")
+    return [layout for layout in layouts if re.fullmatch(wanted, layout)]
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    layouts = layouts_of(metafunc.function.__name__)
+    metafunc.parametrize(
+        "fleet", layouts, indirect=True, scope="module", ids=lambda one: one.replace(" ", "-")
+    )
+
+
+@pytest.fixture(scope="module")
+def clusters() -> Iterator[dict[int, Cluster]]:
+    """By their size; each is made when a layout first needs it."""
+    made: dict[int, Cluster] = {}
+    yield made
+    for cluster in made.values():
+        cluster.close()
+
+
+@pytest.fixture(scope="module")
+def fleet(clusters: dict[int, Cluster], request: pytest.FixtureRequest) -> Iterator[Fleet]:
+    size, hosts = int(request.param[0]), request.param[2:]
+    if size not in clusters:
+        clusters[size] = exporting_cluster(size, mode="mixed")
+    with Fleet(clusters[size], hosts) as fleet:
+        yield fleet
+
+
+@pytest.fixture
+def cluster(fleet: Fleet) -> Iterator[Fleet]:
+    """The fleet, with a deadline for this test; afterwards it is mended and emptied."""
+    fleet.extend()
+    yield fleet
+    fleet.extend()
+    fleet.revive()
+    fleet.wait_healthy()
+    fleet.empty()
+    fleet.rest()
+    for host in (*fleet.members, *fleet.clients):
+        assert not re.findall(r"^.*(?: ERROR |Traceback).*$", host.new_log(), re.MULTILINE)
+
+
+# --- invalidations ---
+
+CHANGES: Final = (
+    "mkdir -p d/e; echo one > d/f; echo two > g; ln -s g link",
+    "echo more >> g",
+    "printf X | dd of=g conv=notrunc status=none",
+    "echo new > g",
+    ": > d/f",
+    "truncate -s 9000 g",
+    "chmod 600 g; chmod 700 d",
+    "touch -d @1000000000 g d",
+    f"{sys.executable} -Sc 'import os; os.setxattr(4, \"user.a\", bytes(1))' 4< g",
+    f"{sys.executable} -Sc 'import mmap; m = mmap.mmap(4, 4); m[0] = 33; m.flush()' 4<> g",
+    "cp g d/f",
+    "mv g d/e/h",
+    "mv d/f d/e/h",
+    "mv d/e e",
+    "ln -sfn e link",
+    "rm e/h",
+    "rmdir e",
+)
+CHANGES_OF: Final = {
+    "files": (
+        "echo a > a; ln a d/b",
+        "fallocate -l 5000 a",
+        "fallocate -p -l 1 a",
+        "echo c > c; mv c a",
+        "rm d/b",
+    ),
+    "kv": (
+        "put a/b/c 1",
+        "put a 2",
+        "rm a/b/c",
+        "put a/d 3",
+        "delete a/d",
+        "put i/j/k 4",
+        "mv i/j/k k",
+        "put k 5",
+    ),
+}
+
+
+def status_of(path: Path) -> object:
+    try:
+        status = path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    # Each member has its own times for a directory of kv/.
+    times = (
+        ()
+        if "kv" in path.parts and stat.S_ISDIR(status.st_mode)
+        else (status.st_mtime_ns, status.st_ctime_ns)
+    )
+    return status.st_mode, status.st_nlink, status.st_size, times
+
+
+def shown(top: Path, names: set[Path]) -> list[object]:
+    """The status of these names, and then all that is below a directory. It fills the caches."""
+    found: list[object] = [(name, status_of(top / name)) for name in sorted(names)]  # an open would renew it
+    for path in sorted(top.rglob("*")):
+        content = path.readlink() if path.is_symlink() else path.read_bytes() if path.is_file() else None
+        found.append((path.relative_to(top), status_of(path), content))
+    return found
+
+
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_every_kind_of_change_reaches_the_caches_of_the_other_hosts(cluster: Fleet, tree: str) -> None:
+    """They look before their caches expire, so only an invalidation can tell them."""
+    for turn, changer in enumerate(list(cluster)[: sized(2, long=3)]):
+        tops = [host.mountpoint / tree / str(turn) for host in cluster]
+        tops[turn].mkdir()
+        names = {Path()}
+        for change in (*CHANGES, *CHANGES_OF[tree]):
+            verb, *words = change.split()
+            if verb in ("put", "delete"):
+                if cluster.clients[0].subtree:
+                    break
+                changer.aspen("kv", verb, f"{turn}/{words[0]}", *words[1:])
+            else:
+                subprocess.run(["bash", "-ec", change], cwd=tops[turn], check=True, timeout=60)
+            for host in cluster:
+                catch_up(host)
+            first, *others = (shown(top, names) for top in tops)
+            names |= {path.relative_to(tops[turn]) for path in tops[turn].rglob("*")}
+            assert others == [first, first], (changer, change)
+
+
+def test_random_calls_on_all_hosts_have_the_outcomes_of_ext4(cluster: Fleet, ext4: Path) -> None:
+    """Longer: `tools/stress posix --nodes 3 --hosts "m1 c1 c3"`."""
+    seed = len(os.listdir(ext4))
+    right = ext4 / f"random-clients-{seed}/in"
+    first, *others = (host.mountpoint / "files/random/in" for host in cluster)
+    before = os.umask(0o022)
+    try:
+        for place in (right, first):
+            place.mkdir(parents=True)
+        waits = partial(catch_up_nth, cluster.hosts)
+        Differential(right, first, seed, others, clients=True, catch_up=waits).run(sized(300, long=750))
+    finally:
+        os.umask(before)
+
+
+# --- large directories ---
+
+
+def check_large_directory(maker: Node, reader: Node, changer: Node, count: int) -> None:
+    """Lists a directory while another host changes it, and removes it."""
+    made, read, changed = (f"{host.mountpoint}/files/large/" for host in (maker, reader, changer))
+    os.mkdir(made)
+    names = {f"name-{number}" for number in range(count)}
+    for name in names:
+        os.mknod(made + name)
+    with os.scandir(read) as entries:
+        assert {entry.name: entry.stat().st_size for entry in entries} == dict.fromkeys(names, 0)
+    assert set(os.listdir(changed)) == names
+    removed, added, seen = {"name-0"}, set[str](), list[str]()
+    os.unlink(changed + "name-0")  # else the kernel reads its cached listing
+    with Directory(read) as directory:
+        while (entry := directory.read()) is not None:
+            seen.append(entry.name.decode())
+            if not len(seen) % (count // 20):
+                victim, new = f"name-{len(seen) - 1}", f"new-{len(seen)}"
+                os.rename(changed + victim, changed + new)
+                removed.add(victim)
+                added.add(new)
+    assert len(seen) == len(set(seen))
+    assert names - removed <= set(seen) <= names | added | {".", ".."}
+    assert set(os.listdir(read)) == names - removed | added
+    # The member may have stopped recording the first of these for the reader.
+    for name in sorted(names - removed)[:: count // 20]:
+        Path(changed + name).write_text(name)
+        assert Path(read + name).read_text() == name
+    shutil.rmtree(read)
+    assert not os.listdir(changer.mountpoint / "files")
+
+
+@pytest.mark.parametrize("count", [ENTRIES_MAX + 44, NAMES_MAX + 52][: sized(1, long=2)])
+def test_a_large_directory_is_listed_while_another_client_changes_it(cluster: Fleet, count: int) -> None:
+    check_large_directory(cluster[1], cluster[2], cluster[3], count)
+
+
+def test_a_client_lists_more_names_than_a_member_records(cluster: Fleet) -> None:
+    check_large_directory(cluster[1], cluster[2], cluster[3], INODES_MAX + 616)
+
+
+# --- what depends on the kernel's names ---
+
+
+def test_mounts_and_working_directories_inside_a_client_outlast_its_connection(cluster: Fleet) -> None:
+    other, client = cluster[1], cluster.clients[0]
+    container = Container(client, "inside")
+    script = """
+def steps():
+    os.chdir('inside')
+    while True:
+        yield os.getcwd(), open('other').read()
+"""
+    breaks = {
+        "none": lambda: None,
+        "evicted": lambda: client.served_by.aspen("client", "evict", client.name),
+        "member restarted": client.served_by.restart,
+        "client restarted": client.restart,
+        "client crashed": client.crash,
+    }
+    try:
+        with test_coherence.holding(client, script) as step:
+            for name, cause in breaks.items():
+                cause()
+                other.sh(f"cd files/inside; printf '{name}' > new; mv new other")
+                assert eval(step()) == (f"{client.mountpoint}/files/inside", name)
+                assert container.look() == MOUNTED, name
+        other.sh("rm -r files/inside")
+        cluster.wait_for(lambda: "No such file" in container.look())
+    finally:
+        container.close()
+    client.new_log()  # the crash is an error there
+
+
+for _name in [name for name in globals() if name.startswith("test_") and not layouts_of(name)]:
+    if callable(globals()[_name]):
+        del globals()[_name]  # pytest would report it as skipped
