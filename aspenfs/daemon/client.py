@@ -171,8 +171,17 @@ class Client:
         if (attached := self._link.attached) is not None and attached.export != self._facts["export"]:
             self._facts["export"] = attached.export
 
+    def _losses(self) -> tuple[int, int, float]:
+        """Returns the counts of files and locks that were lost, and the time at which one last rose."""
+        losses = self._remote.files.losses
+        counts = losses.get("files", 0), losses.get("locks", 0)
+        if counts != self._facts.setdefault("losses", (0, 0, 0.0))[:2]:
+            self._facts["losses"] = *counts, time.time()
+        return *counts, self._facts["losses"][2]
+
     async def _sweep(self) -> None:
         self._remote.sweep()
+        self._losses()
 
     async def _sync(self, call: Call) -> int:
         await self._filesystem.sync()
@@ -236,11 +245,9 @@ class Client:
             problems.append(
                 (cause, f"{advice}; it keeps trying, and calls fail after {WAIT_S:g} s without one")
             )
-        losses, lost_at_s = remote.files.losses, remote.files.lost_at_s
-        if lost_at_s is not None and link.now_s() - lost_at_s < _LOSS_WARNING_S:
-            cause = (
-                f"lost with a member: unsynced changes of {losses['files']} files, locks of {losses['locks']}"
-            )
+        lost_files, lost_locks, lost_at_s = self._losses()
+        if time.time() - lost_at_s < _LOSS_WARNING_S:
+            cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"
             advice = f"their programs get EIO; {self._directory.log} has the inodes; shown for an hour"
             warnings.append((cause, advice))
         if new := [TREES[path.tree] for path in remote.export.paths if path.tree not in remote.tables]:
@@ -268,8 +275,8 @@ class Client:
             "figures": {
                 "calls_total": link.call_count,
                 "connections_total": link.connection_count,
-                "lost_files_total": losses["files"],
-                "lost_locks_total": losses["locks"],
+                "lost_files_total": lost_files,
+                "lost_locks_total": lost_locks,
                 "handles": len(self._filesystem.handles),
                 "inodes_known": len(self._filesystem.inodes.known),
                 "invalidations_pending": self._notifier.statistics().pending,

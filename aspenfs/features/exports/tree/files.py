@@ -49,8 +49,7 @@ class RemoteFiles:
         self.forfeited: dict[tuple[int, int], Table] = table("client.forfeited", _decode)
         self._last_number: int = self._facts.get("generation", 0) << 40
         self._facts["generation"] = self._facts.get("generation", 0) + 1
-        self.losses = {"files": 0, "locks": 0}
-        self.lost_at_s: float | None = None
+        self.losses: dict[str, int] = table("client.losses")  # "files" and "locks", since the mount began
 
     def new_number(self) -> int:
         self._last_number += 1
@@ -78,8 +77,7 @@ class RemoteFiles:
                 file.drop_content()
 
     def note_loss(self, kind: str, inode: RemoteInode) -> None:
-        self.losses[kind] += 1
-        self.lost_at_s = self.link.now_s()
+        self.losses[kind] = self.losses.get(kind, 0) + 1
         what = "the locks on a file" if kind == "locks" else "changes of a file that were not synced"
         log.warning("lost with a member: %s: inode=%d", what, inode.table.mount.inode_of(inode.ino))
 
@@ -256,6 +254,8 @@ class RemoteFile(OpenFile):
         if has_loss or (is_changed and after_crash and inode.table.tree == FILES):
             file.late_error = errors.Lost("a write may have been lost under the previous daemon")
             file._writes_behind = False
+            if not has_loss:
+                files.note_loss("files", inode)
         files.add(file)
         return file
 
