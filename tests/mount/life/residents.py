@@ -15,6 +15,7 @@ import json
 import mmap
 import os
 import random
+import signal
 import struct
 import subprocess
 import sys
@@ -25,9 +26,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from tests.mount.mounting import ROOT, wait_for
+
 # What a call is, as far as the promises of a takeover tell calls apart.
 PLAIN, NAME, APPEND, WRITE = "other", "name", "append", "write"
-SECRET, PUBLISH, MEMORY = "secret", "publish", "memory"
+SECRET, PUBLISH, MEMORY, LOCKED = "secret", "publish", "memory", "locked"
 BLOCK_BYTES: Final = 4096
 BLOCKS: Final = 32
 OWN: Final = "resident"  # the name of the topic, the repository and the secrets' directory
@@ -43,6 +46,7 @@ class Job(NamedTuple):
     directories: dict[str, str]  # by tree; they are empty
     base: str  # a local directory; the programs end when it has the file `stop`
     defers: list[str]  # the kinds of calls in files/ that return before their commit
+    programs: list[str]  # of PROGRAMS and TAKERS
 
 
 class Failure(NamedTuple):
@@ -121,7 +125,7 @@ class Program:
                 break
             except Failed:
                 if os.path.exists(f"{self.job.base}/stop"):
-                    return state
+                    raise  # it does not know its state, and so can make no last step
                 time.sleep(0.05)
         if found not in possible and not (has_failed and may_lose and self.has_gap(found, possible)):
             after = "an error" if has_failed else "no error"
@@ -335,6 +339,32 @@ class Contender(Program):
         self.call(PLAIN, fcntl.flock, self.file, fcntl.LOCK_UN)
 
 
+class Taker(Program):
+    """Adds a record to a file under a lock, in turn with the takers of other hosts. It unlocks before it
+    syncs. A record that another one overwrites shows a write that has landed without its lock.
+    """
+
+    def __init__(self, job: Job, name: str, tree: str, lock: Callable[[int, int], object]) -> None:
+        super().__init__(job, name, tree)
+        self.file, self.lock = os.open("../taken", os.O_RDWR | os.O_CREAT, 0o644), lock
+        self.records: dict[int, bytes] = {}  # that no call has reported as lost, by offset
+
+    def change(self, state: None) -> Iterator[None]:
+        yield None
+        record = b"%08x" % self.rng.getrandbits(32)
+        self.call(PLAIN, self.lock, self.file, fcntl.LOCK_EX)
+        try:
+            data = self.fetch(self.file)
+            self.call(LOCKED, os.pwrite, self.file, record, len(data))
+        finally:
+            self.call(PLAIN, self.lock, self.file, fcntl.LOCK_UN)
+        self.call(LOCKED, os.fsync, self.file)
+        if lost := [offset for offset, own in self.records.items() if not data.startswith(own, offset)]:
+            self.wrong(f"its records at {lost} are overwritten, in a file of {len(data)} bytes")
+            self.records.clear()
+        self.records[len(data)] = record
+
+
 class Reader(Program):
     """Keeps descriptors of objects that never change, and looks others up, which takes new inode numbers."""
 
@@ -457,15 +487,45 @@ PROGRAMS: Final[dict[str, Callable[[Job, str], Program]]] = {
     "publisher": Publisher,
     "pusher": Pusher,
 }
+# Those that run on a client and, under the second name, on a member at the same time.
+TAKERS: Final[dict[str, Callable[[Job, str], Program]]] = {
+    f"{who} in {tree}": partial(Taker, tree=tree, lock=lock)
+    for who in ("taker", "rival")
+    for tree, lock in (("files", fcntl.flock), ("kv", fcntl.lockf))
+}
+
+
+@contextlib.contextmanager
+def running(job: Job, left: "list[subprocess.Popen[bytes]]", patience_s: float) -> Iterator[list[Any]]:
+    """Runs the programs of a job during the body, which begins when all have made a step. Afterwards the list
+    has what they have told. `left` gets their process, which may have to wait for the end of its mount.
+    """
+    told: list[Any] = []
+    journal, command = Path(job.base, "journal"), [sys.executable, "-m", __name__, json.dumps(job)]
+    with journal.open("ab") as output:
+        process = subprocess.Popen(command, cwd=ROOT, stdout=output, start_new_session=True)
+    left.append(process)
+    try:
+        wait_for(lambda: journal.read_text().count("\n") >= len(job.programs), patience_s)
+        assert journal.read_text().split() == ['["ready"]'] * len(job.programs), journal.read_text()
+        yield told
+        Path(job.base, "stop").touch()
+        assert wait_for(lambda: process.poll() is not None, patience_s), "a program hangs"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+    told += map(json.loads, journal.read_text().splitlines()[len(job.programs) :])
 
 
 def main() -> None:
     job = Job(*json.loads(sys.argv[1]))
     children = {}
-    for name, program in PROGRAMS.items():
+    for name in job.programs:
         if not (pid := os.fork()):
             try:
-                program(job, name).run()
+                (PROGRAMS | TAKERS)[name](job, name).run()
+            except Failed:
+                pass  # told already
             except Exception:
                 tell("wrong", f"{name}: it has ended: {traceback.format_exc()}")
             os._exit(0)

@@ -5,27 +5,24 @@ The programs are those of `residents.py`. docs/dev/design/takeover.md has the pr
 
 import contextlib
 import errno
-import json
 import os
 import random
 import signal
 import socket
-import subprocess
-import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs.limits import SESSION_KEEPALIVE_MS, SESSION_TTL_MS
 from tests.mount.clusters import Node
 from tests.mount.life import residents
 from tests.mount.life.files import load
 from tests.mount.life.residents import APPEND, MEMORY, NAME, OWN, PUBLISH, SECRET, WRITE, Failure, Job
-from tests.mount.life.world import ABSENT, PATIENCE_S, Broken, World, connect, git, vault
-from tests.mount.mounting import ROOT, read_pid, wait_for
+from tests.mount.life.world import ABSENT, PATIENCE_S, World, connect, git, vault
+from tests.mount.mounting import read_pid, wait_for
 
 CRASHES: Final = "crashes"
 # After a longer pause a node of a cluster may have lost its session, and with it locks and unlinked files.
@@ -49,11 +46,11 @@ def handover(world: World, rng: random.Random) -> None:
         for _ in range(rng.randint(2, 4)):
             time.sleep(rng.uniform(0, 1))
             others = [word for word in node.options.split(",") if word and not word.startswith("unseal=")]
-            option = f"unseal={rng.choice(['', _key_file(world)])}"
+            option = f"unseal={rng.choice(['', key_file(world)])}"
             with _replacing(world, node, faults):
                 node.restart("-o", option)
                 node.options = ",".join([*others, option])
-                world.expect("sealed after `aspen restart`", _is_sealed(node), False)
+                world.expect("sealed after `aspen restart`", is_sealed(node), False)
             world.counts["restarts"] += 1
         stop.touch()
 
@@ -74,10 +71,10 @@ def crash(world: World, rng: random.Random) -> None:
                     world.counts["successors killed as they started"] += 1
                 node.await_successor()
                 start_s = time.monotonic() - kills[-1]
-                if f"unseal={_key_file(world)}" in node.options:
-                    assert wait_for(lambda: not _is_sealed(node), PATIENCE_S), "`unseal=` opens nothing"
+                if f"unseal={key_file(world)}" in node.options:
+                    assert wait_for(lambda: not is_sealed(node), PATIENCE_S), "`unseal=` opens nothing"
                 else:
-                    world.expect("sealed after a crash without `unseal=`", _is_sealed(node), True)
+                    world.expect("sealed after a crash without `unseal=`", is_sealed(node), True)
                     with connect(node) as client:
                         vault(client, "update", "sys/unseal", key=world.shares[0])
             world.counts[CRASHES] += 1
@@ -117,21 +114,21 @@ def _replacing(world: World, node: Node, faults: list[Fault]) -> Iterator[list[f
     world.cluster.network.started(node.number, node.pid)
 
 
-def _key_file(world: World) -> Path:
+def key_file(world: World) -> Path:
     return world.nodes[0].base / "unseal.key"
 
 
-def _is_sealed(node: Node) -> bool:
+def is_sealed(node: Node) -> bool:
     with connect(node) as client:
         return bool(vault(client, "read", "sys/seal-status")["sealed"])
 
 
-def _prepare(world: World, node: Node) -> None:
+def prepare(world: World, node: Node) -> None:
     """Makes the secrets, the topic and the repository of the programs, once in a cluster's life."""
-    if _key_file(world).exists():
+    if key_file(world).exists():
         return
     world.init_secrets(node)
-    node.aspen("secrets", "opener", "add", OWN, str(_key_file(world)))
+    node.aspen("secrets", "opener", "add", OWN, str(key_file(world)))
     with connect(node) as client:
         for name in (*range(8), "draft"):
             vault(client, "update", f"secret/data/{OWN}/{name}", data={"value": f"secret {name}"})
@@ -147,7 +144,7 @@ def _prepare(world: World, node: Node) -> None:
 def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fault]]:
     """Runs the programs on a node during the body, which gets the list of its faults. Then judges them."""
     world.explain(*ABSENT, r"in the memory of the previous daemon", r"has not stored yet is lost")
-    _prepare(world, node)
+    prepare(world, node)
     defers = [] if len(world.nodes) == 1 else [APPEND, WRITE] + [NAME] * node.is_nowsync
     faults: list[Fault] = []
     with (
@@ -155,14 +152,9 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
         world.scratch(rng, "kv") as keys,
         tempfile.TemporaryDirectory(prefix="aspen-life-") as base,
     ):
-        job = Job(rng.getrandbits(48), str(node.mountpoint), {"files": files, "kv": keys}, base, defers)
-        journal, command = Path(base, "journal"), [sys.executable, "-m", residents.__name__, json.dumps(job)]
-        with journal.open("ab") as output:
-            process = subprocess.Popen(command, cwd=ROOT, stdout=output, start_new_session=True)
-        node.left.append(process)
-        try:
-            wait_for(lambda: journal.read_text().count("\n") >= len(residents.PROGRAMS), PATIENCE_S)
-            assert journal.read_text().split() == ['["ready"]'] * len(residents.PROGRAMS), journal.read_text()
+        places, programs = {"files": files, "kv": keys}, list(residents.PROGRAMS)
+        job = Job(rng.getrandbits(48), str(node.mountpoint), places, base, defers, programs)
+        with residents.running(job, node.left, PATIENCE_S) as told:
             yield faults
             slow = sum(fault.ended - fault.begun >= SESSION_S for fault in faults if fault.kills)
             world.counts[f"crashes that took {SESSION_S:g} s or more"] += slow
@@ -171,13 +163,7 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
                 for path in (f"{files}/holder-in-files/flock", f"{keys}/holder-in-kv/flock"):
                     taken = other.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"held locks that {other} can take", taken, "")
-            Path(base, "stop").touch()
-            if not wait_for(lambda: process.poll() is not None, PATIENCE_S):
-                raise Broken("a program hangs")
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-        _judge(world, journal, faults, has_session=has_session)
+        _judge(world, told, faults, has_session=has_session)
         if any(fault.kills for fault in faults):  # each reports a loss once, which the programs have judged
             node.sh("sync files", check=False)
             world.cluster.acknowledge_losses()
@@ -185,17 +171,15 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
     world.check()
 
 
-def _judge(world: World, journal: Path, faults: list[Fault], *, has_session: bool) -> None:
+def _judge(world: World, told: list[Any], faults: list[Fault], *, has_session: bool) -> None:
     findings: Counter[str] = Counter()
-    for word, *rest in map(json.loads, journal.read_text().splitlines()):
+    for word, *rest in told:
         if word == "failed":
             failure = Failure(*rest[0])
             name, reason = errno.errorcode[failure.errno], excuse(failure, faults)
             text = f"{failure.program}: {failure.call} gives {name}"
-        elif word == "wrong":
-            name, reason, text = "wrong result", "", rest[0]
         else:
-            continue
+            name, reason, text = "wrong result", "", rest[0]
         if not (reason or has_session) and any(part in text.partition(":")[0] for part in _NEED_SESSION):
             reason = "a pause beyond the session"
         world.counts[f"{name}: {reason or 'no promise allows it'}"] += 1

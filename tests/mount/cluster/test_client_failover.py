@@ -1,0 +1,460 @@
+"""A client whose member stops or dies, or whose own daemon does: the table in docs/clients.md.
+
+The cases that wait for a timeout of the product run only with `tools/test --long`.
+"""
+
+import contextlib
+import itertools
+import json
+import signal
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from aspenfs.features.exports.service import credentials_file
+from tests.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
+from tests.mount.cluster.evaluating import Caller
+from tests.mount.clusters import WAIT_S, Cluster, Node
+from tests.mount.life import losses, residents
+from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
+from tests.mount.mounting import sleeps_in, wait_for
+from tests.mount.networks import usable_network
+from tests.sizes import sized
+
+SMALL_LOG = True
+pytestmark = pytest.mark.mount
+
+IS_LONG: Final = bool(sized(0, long=1))
+TREES: Final = ("files", "kv")
+BUSY: Final = [f"{who} in {tree}" for who in ("appender", "rewriter", "renamer", "reader") for tree in TREES]
+_numbers: Final = itertools.count(1)
+
+
+def long(test: Any) -> Any:
+    test.__test__ = IS_LONG
+    return test
+
+
+class Scene:
+    """A client at `member`, which tries the members in a fixed order. `other` is spared by all faults."""
+
+    def __init__(self, cluster: Cluster, stack: contextlib.ExitStack) -> None:
+        self.cluster, self._stack, self.name = cluster, stack, f"c{next(_numbers)}"
+        self.other = cluster.wait_leader()
+        self.order = sorted(cluster, key=lambda node: node is self.other)
+        self.member = self.order[0]
+        self.host = ClientHost(4, cluster.network)
+        stack.callback(self.host.close)
+        open_secrets(cluster)
+
+    def attach(self, *arguments: str) -> "Scene":
+        make_export(self.other, f"for-{self.name}", *arguments)
+        self.host.attach(add_client(self.other, f"for-{self.name}", self.name, *self.order))
+        assert self.host.member() == self.member.number
+        return self
+
+    def caller(self, node: Node, directory: str = "") -> Caller:
+        caller = Caller(node.mountpoint / directory, WAIT_S)
+        node.left.append(caller.process)
+        self._stack.callback(caller.close)
+        return caller
+
+    def waiter(self, path: str) -> Caller:
+        """Returns a process on the client that waits for the lock of a file."""
+
+        def waiting() -> int:
+            return self.other.sh("cat cluster/locks").count("wait")
+
+        before = waiting()
+        caller = self.caller(self.host).prepare(f"f = open({path!r}, O_RDWR)").begin("flock(f, LOCK_EX)")
+        assert wait_for(lambda: waiting() > before, WAIT_S), self.other.sh("cat cluster/locks")
+        return caller
+
+    def is_locked(self, path: str) -> bool:
+        return not self.other.sh(f"flock -n {path} echo free", check=False)
+
+    @contextlib.contextmanager
+    def busy(self, column: str) -> Iterator[None]:
+        """Keeps programs at work during the body, and allows them only the errors of this column."""
+        self.host.sh("mkdir files/busy kv/busy")
+        with tempfile.TemporaryDirectory() as base:
+            places = {tree: f"{tree}/busy" for tree in TREES}
+            defers = losses.DEFERS if column in (DEATH, OWN_CRASH) else []
+            job = residents.Job(1, str(self.host.mountpoint), places, base, defers, [*BUSY, "mapper"])
+            with residents.running(job, self.host.left, WAIT_S) as told:
+                begun = time.monotonic()
+                yield
+                event = losses.Event(column, begun, time.monotonic())
+        findings = [text for text, excuse in losses.judged(told, [event]) if not excuse]
+        assert not findings, "\n".join(findings)
+
+    # --- faults ---
+
+    def kill(self) -> None:
+        self.member.kill()
+
+    def pause(self) -> None:
+        self.member.pause()
+
+    def cut_from_majority(self) -> None:
+        self.cluster.isolate(self.member)
+
+    def cut_from_client(self) -> None:
+        self.cluster.part(self.member, self.host)
+
+    def crash(self) -> None:
+        self.member.crash()
+
+    def unmount(self) -> None:
+        self.member.stop()
+
+    def seal(self) -> None:
+        self.member.aspen("secrets", "seal")
+
+    def evict(self) -> None:
+        self.other.aspen("client", "evict", self.name)
+
+    def replace_export(self) -> None:
+        self.other.aspen("export", "create", f"for-{self.name}", *EVERYTHING, "--replace")
+
+    def restart(self) -> None:
+        self.member.restart()
+
+    def restart_client(self) -> None:
+        self.host.restart()
+
+    def crash_client(self) -> None:
+        self.host.crash()
+
+
+@pytest.fixture
+def unattached(cluster: Cluster) -> Iterator[Scene]:
+    with contextlib.ExitStack() as stack:
+        yield Scene(cluster, stack)
+
+
+@pytest.fixture
+def scene(unattached: Scene) -> Scene:
+    return unattached.attach()
+
+
+# --- the table ---
+
+
+def open_files(caller: Caller) -> Caller:
+    """Opens a file for each row of the table in the caller's directory."""
+    for name in ("clean", "written", "synced", "closed", "flocked", "ranged", "unlinked", "moved", "taken"):
+        caller.prepare(f"{name} = new({name!r})")
+    return caller.prepare(
+        *("flock(flocked, LOCK_EX)", "lockf(ranged, LOCK_EX, 2)"),
+        *("unlink('unlinked')", "rename('moved', 'moved.1')"),
+        *("put(written)", "put(synced)", "put(closed)"),
+        "stat('.').st_ino, close(open('clean', O_RDONLY))",  # their answers follow those to the writes
+    )
+
+
+def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
+    is_unsynced = column == DEATH or (column, tree) == (OWN_CRASH, "files")
+    once, has_session = "EIO" if is_unsynced else "ok", column not in ENDS_SESSION
+    unlinked = "EIO EIO" if (column, tree) == (RESTART, "kv") else "old ok"  # as on a member
+    found = {
+        name: caller(f"get({name})", f"put({name})", f"fsync({name})") for name in ("clean", "moved", "taken")
+    }
+    found |= {
+        "written": caller("put(written)", "put(written)", "fsync(written)"),
+        "synced": caller("fsync(synced)", "fsync(synced)"),
+        "closed": caller("close(closed)"),
+        "unlinked": caller("get(unlinked)", "put(unlinked) or fsync(unlinked)"),
+        **{
+            name: caller(f"put({name})", f"ftruncate({name}, 3)", f"put(open({name!r}, O_RDWR | O_SYNC))")
+            for name in ("flocked", "ranged")
+        },
+    }
+    assert found == {
+        **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
+        "written": f"{once} ok ok",
+        "synced": f"{once} ok",
+        "closed": once,
+        "unlinked": unlinked if has_session else "ESTALE ESTALE",
+        **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_session else "EIO EIO EIO"),
+    }, tree
+    expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written"), "new")
+    expected |= {} if is_unsynced else {"synced": "new", "closed": "new"}
+    expected |= dict.fromkeys(("flocked", "ranged"), "new" if has_session else "old")
+    stored = scene.other.sh(f"cd {tree}; grep '' {' '.join(expected)}")
+    assert dict(line.split(":") for line in stored.split()) == expected, tree
+    if has_session:
+        assert scene.is_locked(f"{tree}/flocked")
+    elif column == DISMISSAL or IS_LONG:  # a dead member's locks last as long as its session
+        assert caller("flock(flocked, LOCK_EX)", "put(flocked)", "fsync(flocked)") == "ok ok ok"
+
+
+def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> None:
+    host, other, secrets = scene.host, scene.other, f"secrets/secret/{scene.name}"
+    callers = {tree: open_files(scene.caller(host, tree)) for tree in TREES}
+    other.sh("mv files/taken files/taken.1; mv kv/taken kv/taken.1")
+    host.sh(f"mkdir {secrets}; cd {secrets}; printf old > small; cp small draft; printf %070000d 0 > large")
+    reader = scene.caller(host, secrets).prepare(
+        *("small = open('small', O_RDONLY)", "large = open('large', O_RDONLY)"),
+        *("draft = open('draft', O_WRONLY | O_TRUNC)", "write(draft, b'ne')"),
+    )
+    holder = scene.caller(host if other is scene.member else other)
+    holder.prepare("f = new('files/wanted')", "flock(f, LOCK_EX)")
+    interrupted, patient = scene.waiter("files/wanted"), scene.waiter("files/wanted")
+
+    with scene.busy(column), losses.reconnecting(scene.host):
+        fault(scene)
+
+    for tree, caller in callers.items():
+        check_files(scene, caller, tree, column)
+    is_kept = column in (OWN_RESTART, OWN_CRASH)
+    assert reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)") == (
+        "old 00000000 1 ok" if is_kept else "old EIO EIO EIO"
+    )
+    assert host.sh(f"cat {secrets}/draft") == ("new" if is_kept else "old")
+    assert interrupted.interrupt() == "EINTR"
+    assert not patient.has_result()
+    holder.prepare("flock(f, LOCK_UN)")
+    if column != DEATH or IS_LONG:
+        assert patient.result() == "ok"
+        assert patient("flock(f, LOCK_UN)") == "ok"
+        assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
+    assert host.figure("lost_locks_total") == (4 if column in ENDS_SESSION else 0)
+    if column in ENDS_SESSION:
+        assert "lost with a member" in host.aspen("status", check=False).decode()
+
+
+USUAL: Final = {Scene.kill: DEATH, Scene.evict: DISMISSAL, Scene.restart: RESTART}
+USUAL[Scene.restart_client] = OWN_RESTART
+SLOW: Final = {
+    **dict.fromkeys((Scene.pause, Scene.cut_from_majority, Scene.cut_from_client, Scene.crash), DEATH),
+    **dict.fromkeys((Scene.unmount, Scene.seal, Scene.replace_export), DISMISSAL),
+    Scene.crash_client: OWN_CRASH,
+}
+FAULTS: Final = USUAL | SLOW if IS_LONG else USUAL
+
+
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
+def test_a_client_goes_on_and_loses_what_the_table_says(scene: Scene, fault: Callable[[Scene], None]) -> None:
+    check_table(scene, fault, FAULTS[fault])
+
+
+@long
+def test_a_client_waits_for_the_restart_of_the_only_member() -> None:
+    with Cluster(1, network=usable_network(4)) as cluster, contextlib.ExitStack() as stack:
+        check_table(Scene(cluster.start(), stack).attach(), Scene.restart, RESTART)
+
+
+# --- no loss is silent ---
+
+
+@long
+def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)")
+    scene.pause()
+    assert caller("put(f)", "flock(f, LOCK_UN)", "fsync(f)") == "ok ok EIO"
+    assert scene.other.sh("cat files/a") == "old"
+    scene.host.restart()
+    assert "unsynced changes of 1 files, locks of 1" in scene.host.aspen("status", check=False).decode()
+
+
+@long
+@pytest.mark.parametrize("is_client", [True, False], ids=["client", "member"])
+def test_a_read_that_waits_for_a_successor_shows_all_that_the_last_holder_of_the_lock_wrote(
+    scene: Scene, is_client: bool
+) -> None:
+    node = scene.host if is_client else scene.member
+    callers = [scene.caller(node, tree).prepare("f = new('a')", "get(f)") for tree in TREES]
+    scene.other.sh("printf er | tee -a files/a >> kv/a")
+    for caller in callers:
+        caller.prepare("flock(f, LOCK_EX)")
+    node.pause()
+    for caller in callers:
+        caller.begin("get(f)")
+        assert wait_for(lambda: sleeps_in(caller.process.pid, "request_wait_answer"), WAIT_S)  # noqa: B023
+    node.crash()
+    node.paused = False
+    assert [caller.result() for caller in callers] == ["older", "older"]
+
+
+@long
+def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = open('a', O_RDWR)")
+    scene.pause()
+    assert caller("put(f)") == "ok"
+    scene.host.wait_connected(but=scene.member)
+    assert caller("fsync(g)", "get(g)") == "ok new"  # it was repeated
+    with losses.reconnecting(scene.host):
+        assert caller("put(f, b'two')", "get(g)") == "ok two"
+        scene.cluster.mend()
+        scene.order[1].kill()
+    assert caller("fsync(g)", "fsync(f)", "fsync(g)") == "EIO EIO ok"
+
+
+@long
+def test_a_client_that_returns_to_a_member_does_not_trust_its_old_session(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = new('b')")
+    with losses.reconnecting(scene.host):
+        scene.cut_from_client()
+    caller.prepare("flock(f, LOCK_EX)", "put(g)", "get(g)")
+    scene.cluster.mend()
+    with losses.reconnecting(scene.host):
+        scene.order[1].kill()
+    assert scene.host.member() == scene.member.number
+    assert caller("put(f)", "fsync(g)") == "EIO EIO"
+
+
+@long
+@pytest.mark.parametrize("change", ["put(f, b'one')", "ftruncate(f, 1)"], ids=["write", "truncate"])
+@pytest.mark.parametrize("tree", TREES)
+def test_a_repeated_change_does_not_land_again_when_its_first_member_returns(
+    scene: Scene, tree: str, change: str
+) -> None:
+    caller = scene.caller(scene.host, tree).prepare("f = new('a')")
+    scene.cut_from_majority()
+    caller(change, "fsync(f)")
+    assert scene.host.member() != scene.member.number
+    assert caller("put(f, b'two')", "fsync(f)") == "ok ok"
+    scene.cluster.mend()
+    scene.cluster.wait_usable(WAIT_S)  # a member's proposals are applied in order
+    assert scene.other.sh(f"cat {tree}/a") == "two"
+
+
+@long
+def test_buffered_writes_do_not_land_when_a_stopped_member_goes_on(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare("f = new('a')")
+    stream = "all(pwrite(f, b'one', 3 * n) for n in range(300))"
+    caller.prepare(
+        f"{stream} and fstatvfs(f) and kill({scene.member.pid}, {signal.SIGSTOP})"
+    )  # before the buffer is due
+    scene.member.paused = True
+    scene.host.wait_connected(but=scene.member)
+    caller("fsync(f)")
+    assert caller("put(f, b'two' * 300)", "fsync(f)") == "ok ok"
+    scene.cluster.mend()
+    scene.cluster.wait_usable(WAIT_S)
+    assert scene.other.sh("cat files/a") == "two" * 300
+
+
+@long
+def test_a_client_that_is_stopped_loses_its_locks_and_its_later_writes_never_land(scene: Scene) -> None:
+    callers = [scene.caller(scene.host, tree).prepare("f = new('a')", "flock(f, LOCK_EX)") for tree in TREES]
+    scene.host.pause()
+    for caller in callers:
+        caller.begin("put(f, b'late') or fsync(f)")
+    scene.other.sh('for a in files/a kv/a; do flock $a sh -c "printf two > $a"; done')
+    scene.host.resume()
+    for caller in callers:
+        assert (caller.result(), caller("put(f)", "get(f)")) == ("EIO", "EIO two")
+    assert scene.other.sh("cat files/a kv/a") == "twotwo"
+
+
+# --- no member ---
+
+
+@long
+def test_a_short_break_of_the_network_costs_no_lock_and_no_write(scene: Scene) -> None:
+    host = scene.host
+    caller = scene.caller(host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)", "put(f)", "get(f)")
+    with losses.reconnecting(scene.host):
+        scene.cluster.isolate(host)
+        problem = f"{scene.member.network.advertise(scene.member.number)}: no answer"
+        assert wait_for(lambda: problem in json.dumps(host.call("status")["problems"]), WAIT_S)
+        scene.cluster.mend()  # while it tries the second member
+    assert caller("put(f)", "fsync(f)") == "ok ok"
+    assert scene.is_locked("files/a")
+
+
+@long
+def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scene: Scene) -> None:
+    host, second = scene.host, ClientHost(5, scene.cluster.network)
+    with contextlib.closing(second):
+        second.attach(add_client(scene.other, f"for-{scene.name}", f"{scene.name}-b"))
+        caller = scene.caller(host, "files").prepare("f = new('a')")
+        holder = scene.caller(scene.other).prepare("f = new('files/wanted')", "flock(f, LOCK_EX)")
+        interrupted, patient = scene.waiter("files/wanted"), scene.waiter("files/wanted")
+        scene.cluster.isolate(host)
+        scene.cluster.isolate(second)
+        assert caller("put(f)") == "ok"
+        assert wait_for(lambda: host.member() is second.member() is None, WAIT_S)
+        assert interrupted.interrupt() == "EINTR"
+        assert "no member admits" in host.aspen("status", check=False).decode()
+        second.stop()
+    assert caller("open('b', O_RDONLY)", "get(f)", "fsync(f)") == "ETIMEDOUT ETIMEDOUT EIO"
+    assert host.figure("lost_files_total") == 1
+    host.sh("df .")
+    scene.cluster.mend()
+    host.wait_connected()
+    assert caller("get(f)", "put(f)", "fsync(f)") == "old ok ok"
+    assert not patient.has_result()
+    holder.prepare("flock(f, LOCK_UN)")
+    assert patient.result() == "ok"
+
+
+# --- tokens, members and sessions ---
+
+
+def test_unmounting_a_client_frees_its_session(scene: Scene) -> None:
+    scene.caller(scene.host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)")
+    expired = scene.member.figure("clients_expired_total")
+    scene.host.run("kill", str(scene.host.pid))  # which unmounts, though a file is open
+    assert wait_for(lambda: not scene.is_locked("files/a"), WAIT_S)
+
+    def names() -> list[str]:
+        return [session["client"] for session in scene.other.call("client.list")["sessions"]]
+
+    assert wait_for(lambda: scene.name not in names(), WAIT_S)
+    scene.host.start().stop()
+    assert wait_for(lambda: scene.name not in names(), WAIT_S)
+    assert IS_LONG or scene.member.figure("clients_expired_total") == expired
+
+
+@long
+def test_a_file_without_write_permission_stays_open_for_its_owner(unattached: Scene) -> None:
+    unattached.other.sh("install -d -o 1000 -g 1000 files/own")
+    scene = unattached.attach("files/own")
+    caller = scene.caller(scene.host, "files/own").prepare("f = new('object', mode=0o444)")
+    with losses.reconnecting(scene.host):
+        scene.evict()
+    assert caller("put(f)", "fsync(f)") == "ok ok"
+
+
+@long
+def test_a_new_line_lets_a_revoked_client_in_again_on_the_same_mount(scene: Scene) -> None:
+    host = scene.host
+    caller = scene.caller(host, "files").prepare("f = new('a')", "g = new('b')", "flock(g, LOCK_EX)")
+    scene.other.aspen("client", "revoke", scene.name)
+    assert wait_for(lambda: caller("get(f)") == "EACCES", WAIT_S)
+    assert wait_for(lambda: not scene.is_locked("files/b"), WAIT_S)
+    host.attach(add_client(scene.other, f"for-{scene.name}", scene.name))
+    host.wait_connected()
+    assert caller("get(f)", "put(f)", "fsync(f)", "put(g)") == "old ok ok EIO"
+
+
+@long
+def test_a_client_learns_and_saves_a_new_ca_and_new_members(own_cluster: Cluster) -> None:
+    first, second, third = own_cluster
+    first.init()
+    open_secrets(own_cluster)
+    with contextlib.closing(ClientHost(third.number, own_cluster.network)) as host:
+        host.attach(make_export(first))
+        path = Path(host.credentials_file)
+        before = credentials_file.read(path)
+        second.join(own_cluster.ticket())
+        own_cluster.wait_for(lambda: b'"learner"' not in first.aspen("member", "list", "--json"))
+        open_secrets(own_cluster)
+        own_cluster.wait_leader().insist("ca", "rotate")
+
+        def is_saved() -> bool:
+            saved = credentials_file.read(path)
+            return len(saved.addresses) == 2 and not set(saved.fingerprints) & set(before.fingerprints)
+
+        assert wait_for(is_saved, WAIT_S), credentials_file.read(path).addresses
+        first.aspen("secrets", "seal")
+        assert host.wait_connected(but=first) == second.number
+        host.stop()
+        assert host.start().sh("echo saved > files/a; cat files/a") == "saved\n"
