@@ -1,6 +1,6 @@
 """Months of use in an hour: a seeded run on real mounts of its own, on small disks, against a model.
 
-    tools/stress life [--minutes 5 | --rounds N | --crashes N] [--seed N] [--nodes 3]
+    tools/stress life [--minutes 5 | --rounds N | --crashes N] [--seed N] [--nodes 3] [--clients N]
                       [--mode wsync|nowsync|mixed] [--episodes NAME,...] [--without NAME,...]
                       [--wheel FILE] [--json FILE]
 
@@ -26,7 +26,7 @@ from tools.harness.figures import print_table, print_values, save
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    listing = "\n".join(f"  {name:10} {episode.__doc__}" for name, episode in EPISODES.items())
+    listing = "\n".join(f"  {name:14} {episode.__doc__}" for name, episode in EPISODES.items())
     parser.epilog = f"episodes:\n{listing}"
     length = parser.add_mutually_exclusive_group()
     length.add_argument("--minutes", type=float, default=5, help="no episode begins later (default: 5)")
@@ -41,6 +41,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--nodes", type=int, choices=[1, 3, 5], default=3)
     parser.add_argument(
+        "--clients", type=int, choices=range(9), default=0, metavar="N", help="client mounts among the hosts"
+    )
+    parser.add_argument(
         "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
     )
     parser.add_argument("--episodes", type=names, metavar="NAME,...", help="only these")
@@ -54,9 +57,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     parser = arguments.parser
     episodes = arguments.episodes or (set(EPISODES) if arguments.crashes is None else NEED_KEEPER)
-    chosen = possible(episodes - arguments.without, arguments.nodes)
+    chosen = possible(episodes - arguments.without, arguments.nodes, arguments.clients)
     if not chosen:
-        parser.error("no episode is left for this number of nodes; choose others, or --nodes 3")
+        parser.error("no episode is left for these hosts; choose others, or --nodes 3 and --clients 1")
+    if arguments.wheel and arguments.clients:
+        parser.error("--clients runs only the checkout, and not --wheel")
     if arguments.wheel and not (arguments.wheel.is_file() and arguments.wheel.suffix == ".whl"):
         parser.error(f"{arguments.wheel} is not a wheel; those of the releases are in tests/compat/")
     if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/daemon/keeper.py").exists():
@@ -72,7 +77,14 @@ def run(arguments: argparse.Namespace) -> int:
     say(f"seed {arguments.seed}")
     release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
     try:
-        life = Life(arguments.seed, nodes=arguments.nodes, mode=arguments.mode, release=release, say=say)
+        life = Life(
+            arguments.seed,
+            nodes=arguments.nodes,
+            clients=arguments.clients,
+            mode=arguments.mode,
+            release=release,
+            say=say,
+        )
         if arguments.crashes is not None:  # the rounds end a run whose episodes all fail before their crashes
             report = life.run(chosen, rounds=arguments.crashes, crashes=arguments.crashes)
         else:

@@ -38,7 +38,7 @@ def load(world: World, rng: random.Random, nodes: Sequence[Node]) -> Iterator[Pa
                 rng.getrandbits(48),
                 world.workers[number],
                 str(node.mountpoint),
-                str(node.state),
+                str((world.nodes[0] if node in world.clients else node).state),  # for transactions
                 [str(BIN / "aspen")],
                 f"{file}-journal",
                 str(stop),
@@ -69,7 +69,7 @@ def load(world: World, rng: random.Random, nodes: Sequence[Node]) -> Iterator[Pa
 
 def burst(world: World, rng: random.Random) -> None:
     """Processes on all hosts change files and keys at full speed, in every way."""
-    with load(world, rng, rng.sample(world.nodes, len(world.nodes))):
+    with load(world, rng, rng.sample(world.hosts, len(world.hosts))):
         pass
 
 
@@ -94,19 +94,19 @@ def trickle(world: World, rng: random.Random) -> None:
 
 def idle(world: World, rng: random.Random) -> None:
     """One document is saved, and then nothing happens for longer than a delegation or a session lasts."""
-    world.keep(rng.choice(world.nodes), f"files/home/note-{rng.randrange(20)}", rng.randbytes(2000))
+    world.keep(rng.choice(world.hosts), f"files/home/note-{rng.randrange(20)}", rng.randbytes(2000))
     time.sleep(rng.uniform(3, 20))
 
 
 def archive(world: World, rng: random.Random) -> None:
     """Documents of all sizes accumulate; now and then most of them are deleted."""
-    node = rng.choice(world.nodes)
+    node = rng.choice(world.hosts)
     for _ in range(rng.randint(20, 100)):
         size = int(2 ** rng.uniform(0, 21))
         world.keep(node, f"files/home/document-{rng.getrandbits(32):08x}", rng.randbytes(size))
     documents = world.documents.files("files/home/document-")
     if len(documents) > rng.randint(60, 300):
-        node = rng.choice(world.nodes)
+        node = rng.choice(world.hosts)
         for path in rng.sample(documents, len(documents) * 9 // 10):
             world.discard(node, path)
 

@@ -43,7 +43,7 @@ def lockfile(world: World, rng: random.Random) -> None:
                     done += 1
                     time.sleep(0.02)
 
-        programs = (world.nodes * 2)[: max(2, len(world.nodes))]
+        programs = (world.hosts * 2)[: max(2, len(world.hosts))]
         together(count, programs)
         world.settle()
         counted = (world.nodes[0].mountpoint / directory / "counter").read_text()
@@ -56,9 +56,12 @@ def rotation(world: World, rng: random.Random) -> None:
         wrong: Counter[str] = Counter()
         with world.scratch(rng, tree) as directory:
             for number in range(8):
-                pair, pause_s = world.pair(rng), rng.choice([0, 0, 0.03])
+                pair, pause_s = world.pair(rng, world.hosts), rng.choice([0, 0, 0.03])
                 one, other = (node.mountpoint / directory / str(number) for node in pair)
-                modes = ", then ".join("nowsync" if node.is_nowsync else "wsync" for node in pair)
+                modes = ", then ".join(
+                    "client" if node in world.clients else "nowsync" if node.is_nowsync else "wsync"
+                    for node in pair
+                )
                 faults = _rotate(one, other, pause_s, has_links=tree == "files")
                 wrong.update(f"{what} ({modes})" for what in faults)
         for what, count in wrong.items():
@@ -125,9 +128,9 @@ def sqlite(world: World, rng: random.Random) -> None:
 
         execute(world.nodes[0], "create table t (n integer, filler blob)")
         insert = ["begin immediate", "insert into t select count(*), randomblob(3000) from t", "commit"]
-        together(lambda node: execute(node, *insert * rows), world.nodes)
-        found = execute(rng.choice(world.nodes), "pragma integrity_check", "select n from t order by n")
-        world.expect("the rows of an SQLite database", found, ["ok", *range(rows * len(world.nodes))])
+        together(lambda node: execute(node, *insert * rows), world.hosts)
+        found = execute(rng.choice(world.hosts), "pragma integrity_check", "select n from t order by n")
+        world.expect("the rows of an SQLite database", found, ["ok", *range(rows * len(world.hosts))])
 
 
 def push(world: World, rng: random.Random) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from tests.mount.clusters import MODES
-from tests.mount.life import administration, files, programs, services, takeovers
+from tests.mount.life import administration, failovers, files, programs, services, takeovers
 from tests.mount.life.world import World
 from tests.mount.releases import Release
 
@@ -44,6 +44,13 @@ USE: Final = _by_name(
     services.rotate,
     services.fill,
 )
+NEED_CLIENTS: Final = _by_name(
+    failovers.client_restart,
+    failovers.client_crash,
+    failovers.client_kill,
+    failovers.client_cut,
+    failovers.failover,
+)
 ADMINISTRATION: Final = _by_name(
     administration.restart,
     administration.kill,
@@ -52,9 +59,10 @@ ADMINISTRATION: Final = _by_name(
     administration.replace,
     takeovers.handover,
     takeovers.crash,
+    *NEED_CLIENTS.values(),
 )
 EPISODES: Final = USE | ADMINISTRATION
-NEED_THREE_NODES: Final = frozenset({"partition", "replace"})
+NEED_THREE_NODES: Final = frozenset({"partition", "replace", "failover"})
 NEED_KEEPER: Final = frozenset({"handover", "crash"})
 
 
@@ -74,9 +82,10 @@ class Report(NamedTuple):
     counts: dict[str, int]  # of takeovers, and of the errors that programs saw in them
 
 
-def possible(chosen: Collection[str], nodes: int) -> list[str]:
-    """Gives those of the chosen episodes that a cluster of this size can have."""
-    return [name for name in EPISODES if name in chosen and (nodes >= 3 or name not in NEED_THREE_NODES)]
+def possible(chosen: Collection[str], nodes: int, clients: int) -> list[str]:
+    """Gives those of the chosen episodes that a cluster with so many nodes and clients can have."""
+    impossible = {*(() if nodes >= 3 else NEED_THREE_NODES), *(() if clients else NEED_CLIENTS)}
+    return [name for name in EPISODES if name in chosen and name not in impossible]
 
 
 def schedule(seed: int, chosen: Collection[str], rounds: int | None) -> Iterator[str]:
@@ -102,12 +111,14 @@ class Life:
         seed: int,
         *,
         nodes: int = 3,
+        clients: int = 0,
         mode: str | None = None,
         release: Release | None = None,
         say: Callable[[str], object] = lambda _: None,
     ) -> None:
         self._seed, self._nodes, self._release, self._say = seed, nodes, release, say
         self._modes = [mode] if mode else [one for one in MODES if nodes > 1 or one != "mixed"]
+        self._clients = clients
         self._world: World | None = None
         self._clusters, self._step, self._episode, self._mode = 0, 0, "", ""
         self._findings: list[Finding] = []
@@ -125,14 +136,16 @@ class Life:
         begun = time.monotonic()
         durations: dict[str, list[float]] = {}
         try:
-            for step, name in enumerate(schedule(self._seed, possible(chosen, self._nodes), rounds), 1):
+            for step, name in enumerate(
+                schedule(self._seed, possible(chosen, self._nodes, self._clients), rounds), 1
+            ):
                 started = time.monotonic()
                 if started - begun >= seconds or self._counts[takeovers.CRASHES] >= crashes:
                     break
                 self._step, self._episode = step, name
                 self._play(random.Random(f"{self._seed} {step}"))
                 durations.setdefault(name, []).append(round(time.monotonic() - started, 1))
-                self._say(f"{step:4} {name:10} {durations[name][-1]:6.1f} s")
+                self._say(f"{step:4} {name:14} {durations[name][-1]:6.1f} s")
         finally:
             self._end_cluster()
         took_s = round(time.monotonic() - begun, 1)
@@ -141,10 +154,11 @@ class Life:
     def _play(self, rng: random.Random) -> None:
         try:
             world = self._world or self._begin_cluster()
-            world.cluster.extend()
+            for host in world.hosts:
+                host.extend()
             EPISODES[self._episode](world, rng)
             world.settle()
-            world.compare(rng.choice(world.nodes))
+            world.compare(rng.choice(world.hosts))
             world.read_logs()
         except Exception as error:  # whatever an episode did not expect is a finding
             frames = [one for one in traceback.extract_tb(error.__traceback__) if "/life/" in one.filename]
@@ -156,8 +170,8 @@ class Life:
     def _begin_cluster(self) -> World:
         self._mode = self._modes[(self._seed + self._clusters) % len(self._modes)]
         self._clusters += 1
-        self._say(f"a new cluster: nodes={self._nodes} mode={self._mode}")
-        self._world = World(self._nodes, self._mode, self._release, self._report, self._counts)
+        self._say(f"a new cluster: nodes={self._nodes} clients={self._clients} mode={self._mode}")
+        self._world = World(self._nodes, self._mode, self._release, self._report, self._counts, self._clients)
         self._world.start()
         return self._world
 

@@ -38,7 +38,7 @@ def watch(world: World, rng: random.Random) -> None:
         assert wait_for(lambda: all(path.stat().st_size for path in outputs.values()), PATIENCE_S)
         changes: list[tuple[str, str | None]] = []
         for number in range(rng.randint(20, 60)):
-            node, key = rng.choice(world.nodes), f"config/{rng.randrange(12)}"
+            node, key = rng.choice(world.hosts), f"config/{rng.randrange(12)}"
             if f"kv/{key}" in world.documents.names and rng.random() < 0.3:
                 world.discard(node, f"kv/{key}")
                 changes.append((key, None))

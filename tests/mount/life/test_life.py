@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.mount import forking, releases
-from tests.mount.life.run import EPISODES, Life
+from tests.mount.life.run import EPISODES, NEED_CLIENTS, Life
 from tests.sizes import sized
 
 SEED = 4
@@ -18,6 +18,17 @@ def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
     report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=sized(12, long=60))
     assert report.episodes
     assert report.findings == []
+
+
+@pytest.mark.timeout(900)
+def test_clients_go_through_their_faults_without_a_finding() -> None:
+    chosen = {"burst", "lockfile", "rotation", *NEED_CLIENTS}
+    report = Life(SEED, clients=2, mode="mixed", say=print).run(chosen, rounds=1)
+    assert report.episodes.keys() == chosen
+    assert report.findings == []
+
+
+test_clients_go_through_their_faults_without_a_finding.__test__ = bool(sized(0, long=1))
 
 
 def test_it_finds_that_release_0_2_0_drops_accepted_writes_under_a_quota_and_goes_on() -> None:

@@ -2,7 +2,7 @@
 
 Belongs here: the nodes on their small disks, the model of every tree, the comparison of both, the logs.
 Not here: the episodes (`files.py`, `programs.py`, `services.py`, `administration.py`,
-`takeovers.py`), their order (`run.py`).
+`takeovers.py`, `failovers.py`), their order (`run.py`).
 
 An episode leaves lasting data only through the model. Everything else goes into a `scratch` directory.
 """
@@ -24,10 +24,12 @@ from typing import Any, Final, TypeVar
 from aspenfs import errors
 from aspenfs.console.client import ControlClient
 from tests.mount.chaos_faults import SmallDisk
+from tests.mount.clients import ClientHost, add_client, make_export
 from tests.mount.clusters import Cluster, Node
 from tests.mount.load import look
 from tests.mount.load_model import Directory, File, Model, Seen
 from tests.mount.mounting import BIN, Mount, wait_for
+from tests.mount.networks import usable_network
 from tests.mount.releases import Release
 from tests.mount.torture import identified
 
@@ -63,13 +65,17 @@ class World:
         release: Release | None,
         report: Callable[[str], None],
         counts: Counter[str],
+        clients: int = 0,
     ) -> None:
         """`report` receives each finding after which the cluster can go on. `counts` receives the takeovers,
         and the errors that programs saw in them.
         """
         self.release, self.report, self.counts = release, report, counts
-        self.cluster = Cluster(nodes, mode=mode, deadline_s=EPISODE_S)
+        network = usable_network(nodes + clients)
+        self.cluster = Cluster(nodes, network=network, mode=mode, deadline_s=EPISODE_S)
         self.nodes = list(self.cluster)
+        self.clients = [ClientHost(nodes + 1 + n, network, deadline_s=EPISODE_S) for n in range(clients)]
+        self.hosts = [*self.nodes, *self.clients]  # all that have files/ and kv/
         self.workers = [Model() for _ in range(WORKERS)]  # of the processes of `load.py`
         self.documents = Model()
         self.shares: list[str] = []
@@ -86,6 +92,11 @@ class World:
         self.cluster.start()
         self.nodes[0].sh("mkdir files/shared kv/shared files/home kv/config; sync files")
         self.documents.names.update({"files/home": Directory(), "kv/config": Directory()})
+        if self.clients:
+            self.init_secrets(self.nodes[0])
+            make_export(self.nodes[0])
+        for host in self.clients:
+            host.attach(add_client(self.nodes[0], "all", f"c{host.number}"))
         self.settle()
 
     def install(self, mount: Mount) -> None:
@@ -94,13 +105,16 @@ class World:
             self.release.used_by(mount)
 
     def close(self) -> None:
-        self.cluster.close()
+        with self.cluster, contextlib.ExitStack() as stack:
+            for host in self.clients:
+                stack.callback(host.close)
 
     # --- for episodes ---
 
-    def pair(self, rng: random.Random) -> tuple[Node, Node]:
-        """Two different nodes, or the only one twice."""
-        one, other, *_ = rng.sample(self.nodes, len(self.nodes)) * 2
+    def pair(self, rng: random.Random, among: list[Node] | None = None) -> tuple[Node, Node]:
+        """Two different nodes, or two of `among`; or the only one twice."""
+        among = among or self.nodes
+        one, other, *_ = rng.sample(among, len(among)) * 2
         return one, other
 
     def expect(self, what: str, found: object, expected: object) -> None:
@@ -121,17 +135,17 @@ class World:
     def scratch(self, rng: random.Random, tree: str = "files") -> Iterator[str]:
         """Gives a new directory, relative to the mountpoints, and removes it after the episode."""
         path = f"{tree}/scratch-{rng.getrandbits(32):08x}"
-        (rng.choice(self.nodes).mountpoint / path).mkdir()
+        (rng.choice(self.hosts).mountpoint / path).mkdir()
         self.settle()
         yield path
         self.settle()
-        shutil.rmtree(rng.choice(self.nodes).mountpoint / path)
+        shutil.rmtree(rng.choice(self.hosts).mountpoint / path)
 
     def settle(self) -> None:
         """Returns when every change is committed, and stat(2) shows it at every mount."""
-        for node in self.nodes:
+        for node in self.hosts:
             node.sh("sync files")
-        for node in self.nodes:
+        for node in self.hosts:
             node.catch_up()
 
     def recover(self) -> None:
@@ -142,6 +156,8 @@ class World:
             self.unseal(node)
         self.cluster.acknowledge_losses()
         self.cluster.wait_healthy(PATIENCE_S)
+        for host in self.clients:
+            host.wait_connected()
 
     def init_secrets(self, node: Node) -> None:
         """Makes the secrets unless they exist, and opens them on every node."""
@@ -165,6 +181,8 @@ class World:
             identified(model, None, part)
             found = {path: seen for path, seen in found.items() if path not in part}
         identified(self.documents, None, found)
+        if mount in self.clients:  # it has no other tree that the model has
+            return
         with connect(mount) as client:
             for path, value in self.secrets.items():
                 try:
@@ -223,7 +241,7 @@ class World:
             self.report(f"no injected fault explains this line in the log of {mount}: {line}")
 
     def read_logs(self) -> None:
-        for node in self.nodes:
+        for node in self.hosts:
             self.read_log(node)
         self._explained.clear()
 
