@@ -696,7 +696,7 @@ class ClientCall:
         self._session.note_locks(
             opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0))
         )
-        if released := opened.fh and self._filesystem.closed(opened.fh, owner):
+        if opened.fh and (released := self._filesystem.closed(opened.fh, owner)) is not None:
             await released.wait()
 
     # --- the session ---
