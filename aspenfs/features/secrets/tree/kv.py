@@ -154,7 +154,7 @@ class KvSecretsView(EngineView):
             if not path.endswith(FIELDS_END)
             else (path.removesuffix(FIELDS_END), FIELDS_END, "")
         )
-        if not mark or not secret or "/" in name or self._has_below(secret + FIELDS_END):
+        if not mark or secret[-1:] in ("", "/") or "/" in name or self._has_below(secret + FIELDS_END):
             return None
         found = await self._versions.read(secret)
         if found is None or found.value is None:
@@ -231,15 +231,19 @@ class KvSecretsView(EngineView):
             return (await self._open_field(who, secret, field[1], version)).content
         return (await self._read(who, secret, version))[0].content
 
+    async def _changeable(self, path: str) -> str:
+        """Returns the secret that a file stands for. Raises if `path` is a directory or a field."""
+        if path in self._empty or self._has_below(path):
+            raise errors.IsADirectory(path)
+        if await self._field(path) is not None:
+            raise errors.AccessDenied("a field is read-only: write the whole secret")
+        return secret_of(path)
+
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         """Opens a new secret for writing. It is stored when the file is closed; until then only this node
         shows it.
         """
-        secret = secret_of(path)
-        if secret == path and (path in self._empty or self._has_below(path)):
-            raise errors.IsADirectory(path)
-        if await self._field(path) is not None:
-            raise errors.AccessDenied("a field is read-only: write the whole secret")
+        secret = await self._changeable(path)
         newest = await self._newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
         overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
@@ -306,9 +310,7 @@ class KvSecretsView(EngineView):
         del self._empty[path]
 
     async def remove(self, who: Authorizer, path: str) -> None:
-        if await self._field(path) is not None:
-            raise errors.AccessDenied("a field is read-only: write the whole secret")
-        await who.request(SecretsOperation.DELETE, self._data(secret_of(path)))
+        await who.request(SecretsOperation.DELETE, self._data(await self._changeable(path)))
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Writes the secret's value as a new version of the target, then deletes the source. Editors save
