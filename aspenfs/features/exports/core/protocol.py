@@ -24,6 +24,7 @@ CALL_BYTES_MAX: Final = 8 * MIB  # of those calls, and of what they read; the la
 COPIES_MAX: Final = 4  # among those calls
 DATA_BYTES_MAX: Final = 1 * MIB  # of one read or write
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + 64 * KIB
+_DECODED_FACTOR: Final = 64  # a byte of names and numbers costs that much more than one of data
 ITEMS_MAX: Final = 4096  # of an array in a call; a path has fewer names
 ENTRIES_MAX: Final = 256  # of one answer, which then takes a member about two milliseconds
 NAMES_MAX: Final = 2048  # of one page of a listing
@@ -216,7 +217,9 @@ def weight(name: str, arguments: Any, frame_bytes: int) -> int:
     """Returns what a call counts against CALL_BYTES_MAX."""
     if name == "copy":  # it takes a step in each turn of the loop
         return CALL_BYTES_MAX // COPIES_MAX
-    return frame_bytes + (int(arguments[2]) if name == "read" else 0)
+    if name in ("write", "write_behind"):
+        return frame_bytes
+    return _DECODED_FACTOR * frame_bytes + (int(arguments[2]) if name == "read" else 0)
 
 
 def check_attach(value: Any) -> Attach:

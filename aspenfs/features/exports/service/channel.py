@@ -23,6 +23,7 @@ from aspenfs.features.exports.core.protocol import Attach, Goodbye, Notice, Wire
 from aspenfs.features.exports.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.exports.service.client_cache import ClientCache
 from aspenfs.features.exports.service.session import Session
+from aspenfs.features.exports.service.throttle import Throttle
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
 
 log = logging.getLogger(__name__)
@@ -34,6 +35,7 @@ _SIGNALS_MAX: Final = 4 * protocol.LOCK_WAITS_MAX  # pings and cancellations in 
 _STALL_S: Final = (PEER_IDLE_MS - PEER_PING_MS / 2) / 1000
 _LAST_CALLS_S: Final = PROPOSAL_TIMEOUT_MS / 1000 + 1
 _LAST_WORD_S: Final = 1.0
+_DATA_CALLS: Final = frozenset({"read", "write", "write_behind", "flush", "fsync"})  # their bytes bound them
 
 
 class ClientChannel(PeerChannel):
@@ -61,7 +63,7 @@ class ClientChannel(PeerChannel):
         self._weight = self._lock_waits = self._signals = 0
         self._running: dict[int, trio.CancelScope] = {}
         self._changed = trio.Event()  # the queue, or the running calls
-        self._alive_at = trio.current_time()
+        self._alive_at, self._throttle = trio.current_time(), Throttle()
 
     async def run(self) -> None:
         self._tasks.start_soon(self._dispatch)
@@ -155,6 +157,11 @@ class ClientChannel(PeerChannel):
             if not self._queue or self.queued_bytes > _UNREAD_BYTES_MAX:
                 await self._wait()
                 continue
+            if self._throttle.rest_s:
+                rest_s, self._throttle.rest_s = self._throttle.rest_s, 0.0
+                with trio.move_on_after(rest_s):
+                    await self.over.wait()
+                continue
             call = self._queue.popleft()
             scope = self._running.setdefault(call.number, trio.CancelScope())
             if call.name in protocol.ORDERED:
@@ -182,7 +189,8 @@ class ClientChannel(PeerChannel):
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         try:
             with scope:
-                result = await call.run()
+                running = call.run()
+                result = await (running if wire.name in _DATA_CALLS else self._throttle.run(running))
                 outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))
         except errors.AspenError as error:
             # An open file may keep the error, whose frames would keep the bytes of the call.
