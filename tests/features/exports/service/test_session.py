@@ -1,0 +1,38 @@
+"""The bounds of a session's open files and locks. `--long` reaches them on a real member, too."""
+
+from functools import partial
+
+import pytest
+
+from aspenfs import errors, limits
+from aspenfs.features.exports.core.export import ExportPath
+from aspenfs.features.exports.service.session import HANDLES_MAX, LOCKS_MAX, Opened, Session
+from aspenfs.vfs.lock_table import Lock, without_range
+from aspenfs.vfs.tree import OpenFile
+
+
+def opened(number: int) -> Opened:
+    return Opened(ExportPath(b"files", True), number, 0, OpenFile(), fh=number)
+
+
+def test_opens_under_way_count_as_open_files() -> None:
+    session = Session(None, b"key", b"salt", 1)
+    session.handles.update(dict.fromkeys(range(HANDLES_MAX - 1), opened(1)))
+    for _ in range(2):  # a failure gives its room back
+        with pytest.raises(errors.TooManyFiles), session.opening(), session.opening():
+            pass
+    with session.opening():
+        pass
+
+
+@pytest.mark.parametrize("files", [1, LOCKS_MAX // limits.LOCKS_MAX])
+def test_an_unlock_splits_no_range_beyond_the_bound_of_a_file_or_a_session(files: int) -> None:
+    session = Session(None, b"key", b"salt", 1)
+    table = tuple(Lock(0, 1, False, True, 9 * at, 9 * at + 5, 1, 0, 0) for at in range(limits.LOCKS_MAX))
+    for number in range(files):
+        session.note_locks(opened(number), lambda _: table)
+    unlock = partial(without_range, owner=table[0])
+    with pytest.raises(errors.NoLocks, match="a file" if files == 1 else "this client"):
+        session.note_locks(opened(0), partial(unlock, start=2, end=2), may_grow=False)
+    session.note_locks(opened(0), partial(unlock, start=0, end=5), may_grow=False)
+    session.check_lock_room()
