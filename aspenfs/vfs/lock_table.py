@@ -152,8 +152,9 @@ def is_request(lock: Lock, request: Lock) -> bool:
 def with_waiters_granted(table: Table) -> Table:
     """Returns the table with every waiting request granted that is no longer blocked."""
     while True:
+        held = tuple(lock for lock in table if not lock.ticket)  # there may be a thousand waiting ones
         for request in sorted((lock for lock in table if lock.ticket), key=_ticket):
-            if not blocking_locks(table, request) and not earlier_requests(table, request):
+            if not blocking_locks(held, request) and not earlier_requests(table, request):
                 table = with_lock(table, request)
                 break
         else:
