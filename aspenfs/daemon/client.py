@@ -42,7 +42,6 @@ from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import repeat
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
-from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import plain_table
 
 log = logging.getLogger(__name__)
@@ -80,7 +79,7 @@ class Client:
             page_bytes=mmap.PAGESIZE,
             ledger=self._ledger,
         )
-        self._notifier.track(lambda: [ROOT_INODE, *filesystem.inodes.known], filesystem.inodes.knows)
+        self._notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
         self._stop = trio.Event()
         self._is_kept = takeover is not None and takeover.is_successor
         self._is_unmounting = self._is_unmounted = False

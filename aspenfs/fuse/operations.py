@@ -163,7 +163,11 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def getattr(self, inode: int, ctx: Any = None) -> pyfuse3.EntryAttributes:
-        tree, attr = await self.fs.getattr(inode, ctx)
+        if inode in self.fs.coherence.spared:
+            with self.fs.coherence.counting_getattr(inode):
+                tree, attr = await self.fs.getattr(inode, ctx)
+        else:
+            tree, attr = await self.fs.getattr(inode, ctx)
         return self.attributes(inode, tree, attr)
 
     @errors_to_errno

@@ -14,7 +14,9 @@ timeouts and invalidates everything.
 This module chooses timeouts and invalidations; `fuse/notifier.py` sends them.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
@@ -164,6 +166,8 @@ class Coherence:
         # Inodes invalidated in this period and the last: a reply that was under way may bring old attributes
         # back into the kernel, so they are dropped once more when the file is opened.
         self._invalidated: tuple[set[int], set[int]] = (set(), set())
+        self.spared: dict[int, int] = {}  # see `spare`; with the ticks that are left
+        self._getattr_counts = Counter[int]()  # of the requests under way for those
         # Negative entries handed out in this period and the last. None: too many to keep; assume any name.
         self._absent: tuple[set[tuple[int, bytes]] | None, set[tuple[int, bytes]] | None] = (set(), set())
         self._absent_full = False  # on a node alone: new negative entries get the short timeout
@@ -353,6 +357,10 @@ class Coherence:
         lock may protect names or other files, so the wait has no time limit.
         """
         if self._pause is not None:
+            while inode in self._getattr_counts:
+                await self._pause()
+            if self.spared.pop(inode, 0):
+                self.inode_changed(inode, True)
             mark = self.kernel.mark()
             while not self.kernel.is_finished(mark):
                 await self._pause()
@@ -391,6 +399,12 @@ class Coherence:
         SHARED_TIMEOUT_S.
         """
         self._invalidated = set(), self._invalidated[0]
+        for inode, left in list(self.spared.items()):
+            if left > 1 or inode in self._getattr_counts:
+                self.spared[inode] = 1
+            else:
+                del self.spared[inode]
+                self.inode_changed(inode, True)
         self._ticks += 1
         if not self.alone or self._ticks > LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S:
             self._absent = set(), self._absent[0]
@@ -414,6 +428,24 @@ class Coherence:
         self._absent_full = False
         self._timeouts.clear()
         return True
+
+    def spare(self, locked: Iterable[int]) -> None:
+        """Leaves locked files out of the coming `invalidate_all`, until their next lock or the second tick.
+
+        A holder's first GETATTR may be waiting. The kernel would discard its reply, and end the read at the
+        size from before the lock.
+        """
+        if not self.alone:
+            self.spared.update(dict.fromkeys(locked, 2))
+
+    @contextmanager
+    def counting_getattr(self, inode: int) -> Iterator[None]:
+        """Keeps a spared file from being invalidated during the body."""
+        self._getattr_counts[inode] += 1
+        try:
+            yield
+        finally:
+            self._getattr_counts -= Counter([inode])
 
     def invalidate_all(self, known: Iterable[int]) -> None:
         """Invalidates every inode. `known` lists those that the kernel knows."""

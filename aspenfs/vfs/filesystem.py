@@ -439,6 +439,7 @@ class FileSystem:
                 self._announce_inode(inode, True)
         self.coherence.drop_old_attributes(inode)
         keeps = target.keep_cache and not self.coherence.kernel.holds_old_pages(inode)
+        keeps = keeps and inode not in self.coherence.spared
         return self.add_handle(tree, inode, target), target, keeps
 
     def add_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
@@ -603,6 +604,7 @@ class FileSystem:
         """Invalidates what may have changed since the previous daemon's last invalidation."""
         for name in self.inodes.renumbered:
             self.coherence.kernel.invalidate_entry(ROOT_INODE, name)
+        self._spare_locked()
         self.coherence.invalidate_inherited(self.inodes.known)
 
     def hand_over(self) -> None:
@@ -734,5 +736,13 @@ class FileSystem:
 
     def invalidate_all(self) -> None:
         """Drops the attributes and pages of all inodes, in the kernel and in all clients."""
+        self._spare_locked()
         self.coherence.invalidate_all(self.inodes.known)
         self.fronts.invalidate_all()
+
+    def _spare_locked(self) -> None:
+        self.coherence.spare(filter(self.may_have_locks, self.inodes.open_counts))
+
+    def all_inodes(self) -> list[int]:
+        """Returns the inodes for the kernel's `invalidate_all`. Any thread may call it."""
+        return [inode for inode in [ROOT_INODE, *self.inodes.known] if inode not in self.coherence.spared]
