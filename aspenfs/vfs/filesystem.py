@@ -648,13 +648,16 @@ class FileSystem:
         if not tree.checks_paths:  # the fronts share no inodes of it
             return await operation()
         children = [await self._child(tree, *name) for name in names]
+        has_failed = True
         try:
-            return await operation()
+            result, has_failed = await operation(), False
+            return result
         finally:
             for (parent, name), child in zip(names, children, strict=True):
-                if not (child and self._is_entry(tree, parent, name, child)):
+                is_changed = not (child and self._is_entry(tree, parent, name, child))
+                if is_changed:
                     self.announce(tree, Invalidation(child or None, False, parent, name, child), by)
-                if child:
+                if child and (is_changed or has_failed):  # else a create has opened it for the caller
                     self.inodes.drop_if_unused(self.inodes.inode_of(tree, child))
 
     @staticmethod

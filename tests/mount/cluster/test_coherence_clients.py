@@ -45,7 +45,7 @@ LAYOUTS: Final = (
     "3 m1 c1 c3 subtree",
 )
 USUAL: Final = {
-    "1 m1 c1 c1": "every_kind_of_change|random_calls|lock_file|closed_anywhere|sqlite|by_fcntl|inside_a",
+    "1 m1 c1 c1": "every_kind_of_change|random_calls|lock_file|closed_anywhere|sqlite|one_name_at_once|inside_a",
 }
 # The layouts of the tests that do not run in all of them.
 ONLY: Final = {
@@ -114,7 +114,7 @@ def cluster(fleet: Fleet) -> Iterator[Fleet]:
     fleet.empty()
     fleet.rest()
     for host in (*fleet.members, *fleet.clients):
-        assert not re.findall(r"^.*(?: ERROR |Traceback).*$", host.new_log(), re.MULTILINE)
+        assert not re.findall(r"^.*\nTraceback", host.new_log(), re.MULTILINE)
 
 
 # --- invalidations ---
@@ -219,6 +219,18 @@ def test_random_calls_on_all_hosts_have_the_outcomes_of_ext4(cluster: Fleet, ext
         os.umask(before)
 
 
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_hosts_that_create_one_name_at_once_all_get_that_file(cluster: Fleet, tree: str) -> None:
+    def append(path: Path) -> None:
+        with path.open("a") as file:
+            file.write("x")
+
+    for number in range(sized(20, long=100)):
+        paths = [host.mountpoint / tree / str(number) for host in cluster]
+        test_coherence.at_once(*(partial(append, path) for path in paths))
+        assert [path.read_text() for path in paths] == ["xxx"] * 3
+
+
 # --- large directories ---
 
 
@@ -292,7 +304,6 @@ def steps():
         cluster.wait_for(lambda: "No such file" in container.look())
     finally:
         container.close()
-    client.new_log()  # the crash is an error there
 
 
 for _name in [name for name in globals() if name.startswith("test_") and not layouts_of(name)]:

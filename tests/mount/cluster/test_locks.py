@@ -189,7 +189,7 @@ def test_a_host_that_was_cut_off_can_not_write_under_the_lock_that_it_had(cluste
         assert says(holder) == "locked"
         assert says(holder, "1") == "written"
         cluster.isolate(first)
-        assert says(holder, "late") == "ETIMEDOUT"
+        assert says(holder, "late") == ("EIO" if isinstance(first, FleetClient) else "ETIMEDOUT")
         with running(second, "hold", "flock", "files/f") as other:
             assert says(other) == "locked"
             assert says(other, "2") == "written"

@@ -69,6 +69,7 @@ class KVTree(Tree):
         """Creates the tree. `locks` is the mount's lock manager; without it, flock(2) and fcntl(2) are
         refused.
         """
+        self._opening: list[int] = []  # inodes that a waiting `create` will return, so they are not forgotten
         self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
 
@@ -175,12 +176,16 @@ class KVTree(Tree):
     ) -> tuple[Attr, OpenFile]:
         space = self.space
         inode, _, made = await namespace.make_file(space, parent, name, mode, flags, caller)
-        if not made:
-            await self.mount.barrier()  # the file is opened: show what others have closed by now
-            found = space.file_attr(inode, space.content(inode))
-            check_create_race(found, flags, caller, owners_shown=self.mount.owners_shown)
-        # A new file needs no O_TRUNC; it would be a second revision.
-        target = await self._open(inode, flags & ~os.O_TRUNC if made else flags, caller)
+        self._opening.append(inode.ino)
+        try:
+            if not made:
+                await self.mount.barrier()  # the file is opened: show what others have closed by now
+                found = space.file_attr(inode, space.content(inode))
+                check_create_race(found, flags, caller, owners_shown=self.mount.owners_shown)
+            # A new file needs no O_TRUNC; it would be a second revision.
+            target = await self._open(inode, flags & ~os.O_TRUNC if made else flags, caller)
+        finally:
+            self._opening.remove(inode.ino)
         return space.file_attr(inode, space.content(inode)), target
 
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
@@ -324,6 +329,8 @@ class KVTree(Tree):
         await self.space.store.committed()
 
     def forgotten(self, ino: int) -> None:
+        if ino in self._opening:
+            return
         self.space.inodes.forget(ino)
 
     def before_changes(self, events: Sequence[Event]) -> None:
