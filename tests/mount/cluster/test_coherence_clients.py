@@ -45,7 +45,7 @@ LAYOUTS: Final = (
     "3 m1 c1 c3 subtree",
 )
 USUAL: Final = {
-    "1 m1 c1 c1": "every_kind_of_change|random_calls|lock_file|closed_anywhere|sqlite|one_name_at_once|inside_a",
+    "1 m1 c1 c1": "every_kind|random_calls|lock_file|closed_anywhere|sqlite|one_name_at_once|inside_a",
 }
 # The layouts of the tests that do not run in all of them.
 ONLY: Final = {
@@ -185,7 +185,7 @@ def shown(top: Path, names: set[Path]) -> list[object]:
 @pytest.mark.parametrize("tree", ["files", "kv"])
 def test_every_kind_of_change_reaches_the_caches_of_the_other_hosts(cluster: Fleet, tree: str) -> None:
     """They look before their caches expire, so only an invalidation can tell them."""
-    for turn, changer in enumerate(list(cluster)[: sized(2, long=3)]):
+    for turn, changer in list(enumerate(cluster))[sized(2, long=0) :]:
         tops = [host.mountpoint / tree / str(turn) for host in cluster]
         tops[turn].mkdir()
         names = {Path()}

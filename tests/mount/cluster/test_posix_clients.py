@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True
 
 POSIX, KV = "tests/mount/posix", "tests/mount/test_kv_mount.py"
-USUAL: Final = [(1, "owned", [f"{POSIX}/test_locks.py", f"{POSIX}/test_mapped.py"])]
+USUAL: Final = [(1, "owned", [f"{POSIX}/test_locks.py"])]
 LONG: Final = [(1, "owned", [POSIX]), (1, "root", [KV]), (3, "root", [POSIX, KV])]
 
 
