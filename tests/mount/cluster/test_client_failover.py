@@ -31,6 +31,7 @@ pytestmark = pytest.mark.mount
 IS_LONG: Final = bool(sized(0, long=1))
 TREES: Final = ("files", "kv")
 BUSY: Final = [f"{who} in {tree}" for who in ("appender", "rewriter", "renamer", "reader") for tree in TREES]
+WAITING: Final = "request_wait_answer"  # where the kernel has a caller wait for the daemon
 _numbers: Final = itertools.count(1)
 
 
@@ -275,7 +276,7 @@ def test_a_read_that_waits_for_a_successor_shows_all_that_the_last_holder_of_the
     node.pause()
     for caller in callers:
         caller.begin("get(f)")
-        assert wait_for(lambda: sleeps_in(caller.process.pid, "request_wait_answer"), WAIT_S)  # noqa: B023
+        assert wait_for(lambda: sleeps_in(caller.process.pid, WAITING), WAIT_S)  # noqa: B023
     node.crash()
     node.paused = False
     assert [caller.result() for caller in callers] == ["older", "older"]
@@ -311,12 +312,18 @@ def test_a_client_that_returns_to_a_member_does_not_trust_its_old_session(scene:
 @long
 @pytest.mark.parametrize("change", ["put(f, b'one')", "ftruncate(f, 1)"], ids=["write", "truncate"])
 @pytest.mark.parametrize("tree", TREES)
+@pytest.mark.parametrize("is_alone", [False, True], ids=["with_client", "alone"])
 def test_a_repeated_change_does_not_land_again_when_its_first_member_returns(
-    scene: Scene, tree: str, change: str
+    scene: Scene, is_alone: bool, tree: str, change: str
 ) -> None:
     caller = scene.caller(scene.host, tree).prepare("f = new('a')")
     scene.cut_from_majority()
-    caller(change, "fsync(f)")
+    caller.begin(change)
+    if is_alone:  # the call reaches the member, which then hears nothing more
+        assert wait_for(lambda: caller.has_result() or sleeps_in(caller.process.pid, WAITING), WAIT_S)
+        scene.cut_from_client()
+    caller.result()
+    caller("fsync(f)")
     assert scene.host.member() != scene.member.number
     assert caller("put(f, b'two')", "fsync(f)") == "ok ok"
     scene.cluster.mend()
@@ -325,12 +332,16 @@ def test_a_repeated_change_does_not_land_again_when_its_first_member_returns(
 
 
 @long
-def test_buffered_writes_do_not_land_when_a_stopped_member_goes_on(scene: Scene) -> None:
+@pytest.mark.parametrize("is_contended", [False, True], ids=["alone", "contended"])
+def test_buffered_writes_do_not_land_when_a_stopped_member_goes_on(scene: Scene, is_contended: bool) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')")
-    stream = "all(pwrite(f, b'one', 3 * n) for n in range(300))"
-    caller.prepare(
-        f"{stream} and fstatvfs(f) and kill({scene.member.pid}, {signal.SIGSTOP})"
-    )  # before the buffer is due
+    rival = scene.caller(scene.other, "files").prepare("f = open('a', O_RDWR)")
+    for _ in range(20 * is_contended):
+        for one in (caller, rival):
+            one.prepare("put(f)", "fsync(f)")
+    stream = f"all(pwrite(f, b'one', 3 * n) for n in range({4 if is_contended else 300}))"
+    answered = "fcntl(f, F_GETLK, bytes(32))"  # a round trip that leaves the member's buffer as it is
+    caller.prepare(f"{stream} and {answered} and kill({scene.member.pid}, {signal.SIGSTOP})")
     scene.member.paused = True
     scene.host.wait_connected(but=scene.member)
     caller("fsync(f)")
