@@ -149,9 +149,10 @@ class RemoteExport:
         elif kind == Notice.TICKET:
             table.set_ticket(inode, value)
         elif kind in (Notice.BOUND, Notice.UNBOUND):
-            if inode.number and (
-                kind == Notice.UNBOUND or len(value) > PATH_ID_BYTES
-            ):  # it may have missed a notice
+            # Each call that was sent with a ticket brings a BOUND, and a needless invalidation makes the
+            # kernel discard the reply to a GETATTR.
+            is_moved = kind == Notice.UNBOUND or (inode.number != number and len(value) > PATH_ID_BYTES)
+            if inode.number and is_moved:  # it may have missed a notice
                 self._invalidate(tree, inode, data=True)
             table.bind(inode, number if kind == Notice.BOUND else 0)
 
