@@ -71,6 +71,8 @@ class ClientChannel(PeerChannel):
 
     def end(self, cause: str, farewell: errors.AspenError | None = None) -> None:
         self._stop_calls()
+        if trio.current_time() - min(self.heard_at, self._alive_at) > _STALL_S:
+            self._abandon()
         super().end(cause, farewell)
 
     def notify(self, notice: tuple[Any, ...]) -> None:
@@ -140,15 +142,16 @@ class ClientChannel(PeerChannel):
             self.give_up("the member has stalled", returns=True)
 
     def give_up(self, cause: str, *, returns: bool) -> None:
-        """Cancels all calls and says goodbye. The client may repeat them elsewhere, and late writes would
-        undo its newer ones.
-        """
+        """Cancels all calls and says goodbye."""
         if not self.is_leaving:
             self._stop_calls()
-            begun = tuple(self._running)
-            for scope in self._running.values():
-                scope.cancel()
-            self._tasks.start_soon(self._say, Goodbye(cause, returns, begun, None))
+            self._tasks.start_soon(self._say, Goodbye(cause, returns, tuple(self._running), None))
+        self._abandon()
+
+    def _abandon(self) -> None:
+        """Cancels the calls. The client may repeat them elsewhere, and late writes would undo newer ones."""
+        for scope in self._running.values():
+            scope.cancel()
 
     # --- running ---
 
