@@ -67,7 +67,6 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import START_CHECK_S
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
-from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import plain_table
 from aspenfs.web import metrics_endpoint
 from aspenfs.web.server import HttpServer
@@ -170,7 +169,7 @@ class Node:
             page_bytes=mmap.PAGESIZE,
             ledger=ledger,
         )
-        notifier.track(lambda: [ROOT_INODE, *filesystem.inodes.known], filesystem.inodes.knows)
+        notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
         self.expiry = CacheExpiry(filesystem, notifier)
         self.status = status = NodeStatus(
             options,
