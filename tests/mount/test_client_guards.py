@@ -855,6 +855,12 @@ def test_the_tables_of_a_session_are_bounded(world: World, client: BareClient, f
     fill(world, client)
 
 
+def test_a_client_is_told_of_what_it_has_forgotten(world: World, client: BareClient) -> None:
+    file = client.find(world.path("files"), "f")
+    client.call("forget", [file[0]])  # an answer on its way may have given it to the client again
+    assert (Notice.UNBOUND, file[0]) in map(tuple, client.notices)
+
+
 def test_failed_writes_keep_none_of_their_bytes(world: World, client: BareClient) -> None:
     file, data, before = client.find(world.path("files"), "f"), bytes(MIB), world.resident_mib()
     calls = [("write_behind", client.open(file, os.O_WRONLY), FILE_BYTES_MAX, data, False) for _ in range(80)]

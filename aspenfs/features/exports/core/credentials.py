@@ -51,10 +51,9 @@ def decode(saved: bytes) -> ClientCredentials:
                 "`aspen client add` on a member print them"
             )
         match msgpack.unpackb(packed, use_list=False):
-            case (str(), str(), str(), str(), tuple(where), tuple(known), bool(), *_) as fields if set(
-                map(type, where)
-            ) == {str} and set(map(type, known)) == {bytes}:
-                return ClientCredentials(*fields[: len(ClientCredentials._fields)])
+            case (str(), str(), str(), str(), tuple(where), tuple(known), bool(), *_) as fields:
+                if set(map(type, where)) == {str} and set(map(type, known)) == {bytes}:
+                    return ClientCredentials(*fields[: len(ClientCredentials._fields)])
     except (ValueError, msgpack.exceptions.UnpackException):
         pass
     raise errors.InvalidArgument("the credentials are damaged or cut off: copy them again, all of them")

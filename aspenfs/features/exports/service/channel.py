@@ -1,8 +1,8 @@
 """The member's end of one client's connection: takes calls within their limits, and runs them in turn.
 
 One call of a connection begins in each turn of the loop, so a client with many waiting calls slows the others
-no more than one with a single call. Calls run to their end when the connection breaks, because a change that
-is cancelled halfway would be reported to nobody.
+no more than one with a single call. When the connection breaks, calls run to their end, unless the client may
+have repeated them at another member by then.
 """
 
 import logging

@@ -103,9 +103,10 @@ class ClientCache:
         return known
 
     def forget(self, numbers: Iterable[int]) -> None:
+        """Drops inodes at the client's wish. It is told, since an answer on its way may give it one again."""
         for number in numbers:
             if number in self.known and number not in self._session.open_counts:
-                self._drop(number)
+                self._unbind(number)
 
     def _unbind(self, number: int) -> None:
         self._drop(number)

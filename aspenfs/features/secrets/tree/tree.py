@@ -256,9 +256,8 @@ class SecretsTree(Tree):
             return [name.encode() for name in sorted(names | ({SYSTEM} if not path else set()))], None
         if ino not in self._listings:  # `Directories.names_held` prepares none; the kernel keeps no name here
             raise errors.Stale(f"no listing of {path} was begun")
-        pager = (
-            self._listings.pop(ino) if self._client else self._listings[ino]
-        )  # a client prepares each page
+        # A client prepares each page.
+        pager = self._listings.pop(ino) if self._client else self._listings[ino]
         shown, behind = pager(behind or "", limit)
         return [name.encode() for name in shown], behind
 
