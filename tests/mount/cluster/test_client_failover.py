@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import pytest
 
+from aspenfs.features.exports.core.protocol import SESSION_S
 from aspenfs.features.exports.service import credentials_file
 from tests.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
 from tests.mount.cluster.evaluating import Caller
@@ -229,11 +230,11 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
         assert "lost with a member" in host.aspen("status", check=False).decode()
 
 
-USUAL: Final = {Scene.kill: DEATH, Scene.evict: DISMISSAL, Scene.restart: RESTART}
-USUAL[Scene.restart_client] = OWN_RESTART
+USUAL: Final = {Scene.kill: DEATH, Scene.restart: RESTART}
 SLOW: Final = {
     **dict.fromkeys((Scene.pause, Scene.cut_from_majority, Scene.cut_from_client, Scene.crash), DEATH),
-    **dict.fromkeys((Scene.unmount, Scene.seal, Scene.replace_export), DISMISSAL),
+    **dict.fromkeys((Scene.evict, Scene.unmount, Scene.seal, Scene.replace_export), DISMISSAL),
+    Scene.restart_client: OWN_RESTART,
     Scene.crash_client: OWN_CRASH,
 }
 FAULTS: Final = USUAL | SLOW if IS_LONG else USUAL
@@ -411,9 +412,8 @@ def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scen
 
 def test_unmounting_a_client_frees_its_session(scene: Scene) -> None:
     scene.caller(scene.host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)")
-    expired = scene.member.figure("clients_expired_total")
     scene.host.run("kill", str(scene.host.pid))  # which unmounts, though a file is open
-    assert wait_for(lambda: not scene.is_locked("files/a"), WAIT_S)
+    assert wait_for(lambda: not scene.is_locked("files/a"), SESSION_S - 3)  # so it has not expired
 
     def names() -> list[str]:
         return [session["client"] for session in scene.other.call("client.list")["sessions"]]
@@ -421,7 +421,6 @@ def test_unmounting_a_client_frees_its_session(scene: Scene) -> None:
     assert wait_for(lambda: scene.name not in names(), WAIT_S)
     scene.host.start().stop()
     assert wait_for(lambda: scene.name not in names(), WAIT_S)
-    assert IS_LONG or scene.member.figure("clients_expired_total") == expired
 
 
 @long
