@@ -75,6 +75,7 @@ class Volume:
         # Files that this node has locks on -> the revision that made the session under which it has them.
         self.fences: dict[int, int] = {}
         self.forfeited: set[int] = set()  # files that a process may still write under a lost lock
+        self.abandoned: set[int] = set()  # files whose buffered writes must not be attempted any more
         self.delegations = Delegations(self, peers, nowsync=nowsync)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
         self.quota_accounting = QuotaAccounting(store, clock.monotonic_ns, sleep)
@@ -193,6 +194,10 @@ class Volume:
         `is_reserved` means that its bytes are already reserved in the quota. Raises LockLost if this node was
         cut off and other nodes may have taken its locks.
         """
+        if ino in self.abandoned:
+            raise errors.Lost(
+                f"a write to inode {ino} was given up, since its client may have gone on elsewhere"
+            )
         fences, allowance = self.fence_compares(ino, fence), charges if is_reserved else NO_CHARGES
         result = await self.txn((same,), then, fences, charges=charges, allowance=allowance)
         if not result.succeeded:

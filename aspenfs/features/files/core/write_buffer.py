@@ -188,6 +188,11 @@ class WriteBuffer:
             run.due.set()  # its own task writes it, because the caller may be cancelled
             await run.written.wait()
 
+    def abandon(self, ino: int) -> None:
+        """Makes a file's run fail, unless its present attempt, which compares the inode, succeeds."""
+        if ino in self.runs:
+            self._volume.abandoned.add(ino)
+
     def drop_all(self) -> None:
         """Discards the runs whose transaction has not begun. The caller must report the loss."""
         for run in [run for run in self.runs.values() if run.is_open]:
@@ -228,6 +233,7 @@ class WriteBuffer:
     def _end(self, run: _Run, written_at: int | None) -> None:
         run.is_open = False
         del self.runs[run.ino]
+        self._volume.abandoned.discard(run.ino)
         self._accounting.release(run.quota, run.reserved_bytes)
         for piece in run.pieces:
             self._writer.done_with(piece)

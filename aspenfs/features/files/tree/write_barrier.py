@@ -148,6 +148,10 @@ class WriteBarrier:
             self._uncommitted.setdefault(ino, None)
         await self.leave(ino, close_follows=True)
 
+    def abandon(self, ino: int) -> None:
+        """Keeps the buffered writes of a file from landing on top of another node's later ones."""
+        self._write_buffer.abandon(ino)
+
     async def sync(self) -> None:
         """Waits until all changes that have returned on this mount are committed. Raises the errors of
         `leave`.
