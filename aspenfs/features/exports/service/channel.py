@@ -19,6 +19,7 @@ from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.exports.core import protocol
+from aspenfs.features.exports.core.export import FILES
 from aspenfs.features.exports.core.protocol import Attach, Goodbye, Notice, WireCall
 from aspenfs.features.exports.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.exports.service.client_cache import ClientCache
@@ -152,6 +153,9 @@ class ClientChannel(PeerChannel):
         """Cancels the calls. The client may repeat them elsewhere, and late writes would undo newer ones."""
         for scope in self._running.values():
             scope.cancel()
+        for opened in self.session.handles.values():
+            if opened.is_changed and opened.path.tree == FILES:  # its buffered writes too
+                self.session.member.files.tree.gate.abandon(opened.ino)
 
     # --- running ---
 
