@@ -198,21 +198,34 @@ class PathTracker:
 
     def hand_over(self) -> None:
         """Leaves the cached and the outdated names to the daemon's successor, whose pause may be shorter than
-        their timeout. Each has its inode, and whether it is one of `keep_inherited`.
+        their timeout. Each has its inode, and whether it is one of `keep_inherited`. The threads go with
+        them, because the successor must not refuse the repetition of a refused call.
         """
         names = {name: (inode, False) for period in self._periods[1::-1] for name, inode in _cached(period)}
         names |= {name: (inode, True) for period in self._periods[2:] for name, inode in _cached(period)}
         names |= {step[:2]: (step[2], False) for step in self._outdated}
+        numbers = {step: number for step, (number, _) in self._outdated.items()}
+        threads = {
+            pid: (one.symlinks, one.refused_at, one.renewed, one.absent) for pid, one in self._threads.items()
+        }
         self._inodes.table("paths")["names"] = names
+        self._inodes.table("paths")["calls"] = self._changes, numbers, threads
 
     def take_over(self) -> None:
         """Tracks the names that the previous daemon has left, and finds those that have changed since."""
         names = self._inodes.table("paths").pop("names", {})
+        self._changes, numbers, threads = self._inodes.table("paths").pop("calls", (0, {}, {}))
+        self._threads = {pid: _Thread(self._ticks, *fields) for pid, fields in threads.items()}
         if any(is_long for _, is_long in names.values()):
             self.keep_inherited()
         for name, (inode, _) in names.items():
             tree, parent = self._inodes.locate(name[0])
             self._record(name, inode).cached.add(name)
+            if (step := (*name, inode)) in numbers:
+                self._coherence.kernel.invalidate_entry(*name)
+                self.changed(name)
+                self._outdated[step] = numbers[step], self._ticks
+                continue
             with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair
                 if not tree.entry_is(parent, name[1], self._inodes.locate(inode)[1]):
                     self._coherence.kernel.invalidate_entry(*name)
