@@ -2,25 +2,35 @@
 
 import errno
 import os
+import shlex
 import sys
+import time
 from pathlib import Path
 from typing import Final
 
 import click
+import trio
 
 from aspenfs import errors
 from aspenfs.cli import mount
+from aspenfs.console.client import ControlClient
 from aspenfs.console.options import json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
 from aspenfs.daemon.state_lock import is_serving
 from aspenfs.features.exports.core import credentials
 from aspenfs.features.exports.core.credentials import ClientCredentials
-from aspenfs.features.exports.service import credentials_file
+from aspenfs.features.exports.service import credentials_file, dial
 from aspenfs.fuse import mounts
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.paths import StateDirectory, credentials_directory
 
-_ROOT_CONFIGURATION: Final = Path("/etc/aspenfs")
+_RENEWAL_S: Final = 20.0  # a mount that has missed a rotation of the CA reads its file after 12 s
+
+
+def _directory(ctx: click.Context, param: click.Parameter, text: str) -> str:
+    if credentials.PREFIX in text:
+        raise click.UsageError("give the credentials on standard input: others can read a command line")
+    return text
 
 
 @click.command(
@@ -36,7 +46,7 @@ With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
 
 {EXIT_CODES_HELP}"""
 )
-@click.argument("directory", metavar="DIR")
+@click.argument("directory", metavar="DIR", callback=_directory)
 @click.option(
     "--subtree", metavar="PATH", default="/", help="Show only this directory, such as /files/builds."
 )
@@ -53,15 +63,14 @@ def attach(
     directory: str, subtree: str, file: Path | None, option_lists: tuple[str, ...], as_json: bool
 ) -> None:
     """Mount an export at DIR as a client, with the credentials on standard input."""
-    if credentials.PREFIX in directory:
-        raise click.UsageError("give the credentials on standard input: others can read a command line")
     with failures():
         given = credentials.decode(_read_input())
         path = (file or _default_file(given)).absolute()
         spec = given.cluster + ("" if subtree == "/" else f":/{subtree.lstrip('/')}")
         words = [join_options([f"client={path}"]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
-        is_mounted = _save_and_mount(given, path, options)
+        is_mounted = _is_mounted(given, path, options)
+        (_renew if is_mounted else _save_and_mount)(given, path, options)
     fstab = " ".join(
         map(_escaped, (spec, options.mountpoint, "aspen", join_options([*options.words, "_netdev"])))
     )
@@ -71,13 +80,16 @@ def attach(
         return
     if is_mounted:
         click.echo(
-            f"{options.mountpoint} is mounted already; if its token was refused, it takes this one in seconds"
+            f"{options.mountpoint} was mounted already; it is connected, and these credentials are saved"
         )
         return
     click.echo(f"the export {given.export} of {given.cluster} is mounted at {options.mountpoint}")
     click.echo(f"  this host is the client {given.client}; its credentials are in {path}")
     if os.geteuid() == 0:
         click.echo(f"  for /etc/fstab: {fstab},nofail 0 0")
+    else:
+        again = ["mount.aspen", spec, options.mountpoint, "-o", join_options(options.words)]
+        click.echo(f"  to mount it again: {shlex.join(again)}")
 
 
 def _read_input() -> bytes:
@@ -88,23 +100,42 @@ def _read_input() -> bytes:
 
 
 def _default_file(given: ClientCredentials) -> Path:
-    configuration = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "aspenfs"
-    return (configuration if os.geteuid() else _ROOT_CONFIGURATION) / f"{given.cluster}-{given.client}.client"
+    return credentials_directory(os.environ, os.geteuid()) / f"{given.cluster}-{given.client}.client"
 
 
-def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions) -> bool:
-    """Returns True if the export was mounted there already. After a failure the file is as it was."""
+def _is_mounted(given: ClientCredentials, path: Path, options: MountOptions) -> bool:
+    """Whether this client of this export is mounted there already."""
+    return (
+        path.exists()
+        and credentials_file.read(path)[:3] == given[:3]
+        and is_serving(StateDirectory(Path(options.state_dir)))
+        and mounts.probe(options.mountpoint) is mounts.MountState.SERVED
+    )
+
+
+def _renew(given: ClientCredentials, path: Path, options: MountOptions) -> None:
+    """Saves credentials that a member admits, and waits until the running mount is connected."""
+    try:
+        trio.run(dial.check, given)
+    except errors.AspenError as error:
+        raise Failure(f"these credentials are not saved: {error}", name=type(error).__name__) from None
+    credentials_file.write(path, given)
+    end_s = time.monotonic() + _RENEWAL_S
+    with ControlClient(str(StateDirectory(Path(options.state_dir)).control_socket)) as control:
+        while not control.call("status").result["client"]["connected"]:
+            if time.monotonic() > end_s:
+                raise Failure(
+                    f"the credentials are saved, but {options.mountpoint} is not connected yet",
+                    advice="`aspen status` says why",
+                )
+            time.sleep(0.1)
+
+
+def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions) -> None:
+    """After a failure the file is as it was."""
     former = credentials_file.read(path) if path.exists() else None  # it refuses to replace any other file
     path.parent.mkdir(parents=True, exist_ok=True)
     credentials_file.write(path, given)
-    is_served = is_serving(StateDirectory(Path(options.state_dir))) and former is not None
-    if (
-        is_served
-        and former
-        and former[:3] == given[:3]
-        and mounts.probe(options.mountpoint) is mounts.MountState.SERVED
-    ):
-        return True
     try:
         mount.start(mount.check(options))
     except (mount.Refused, errors.AspenError) as refusal:
@@ -115,7 +146,6 @@ def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions)
         is_foreign = os.geteuid() and str(refusal) == f"{options.mountpoint}: {os.strerror(errno.EACCES)}"
         advice = "name a directory of your own, such as ~/aspen, or use sudo" if is_foreign else ""
         raise Failure(str(refusal), advice=advice) from None
-    return False
 
 
 def _escaped(field: str) -> str:

@@ -467,9 +467,10 @@ def _clear_stale_mount(path: str) -> None:
         case mounts.MountState.SERVED if (
             mounted := mounts.find_mount(path)
         ) and mounted.fs_type == FILE_SYSTEM_TYPE:
+            unmount = "fusermount3 -u" if os.geteuid() else "umount"
             raise Refused(
                 ExitCode.MOUNT_FAILED,
-                f"{path}: {mounted.source} is already mounted here; `umount {path}` ends that mount",
+                f"{path}: {mounted.source} is already mounted here; `{unmount} {path}` ends that mount",
             )
 
 
@@ -533,7 +534,7 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
             ExitCode.MOUNT_FAILED,
             f"{directory.path}: holds no cluster; `aspen init` makes a new one (so does -o create), "
             "`aspen join` makes this host a member of one; else mount its disk, or name the right place "
-            "with -o state_dir=",
+            "with -o state_dir=; a client needs -o client=FILE",
         )
     if home is not None and home.name != options.name:
         raise Refused(

@@ -8,6 +8,7 @@ import os
 import pwd
 import re
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,7 @@ from aspenfs.daemon import last_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
 from aspenfs.host import identity
-from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, runtime_path
+from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory, runtime_path
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
@@ -46,7 +47,8 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
         )
     if cluster is None:
         missing = f"{path} holds no cluster" if path.exists() else f"{path} does not exist"
-        return _diagnose_other_node(missing) or ClusterProblem(f"no node here yet: {missing}", _MAKE)
+        found = _diagnose_other_node(missing) or _diagnose_saved_client()
+        return found or ClusterProblem(f"no node here yet: {missing}", _MAKE)
     pid = holder_pid(directory)
     if is_locked(directory):
         return _diagnose_unresponsive(directory, pid)
@@ -62,6 +64,16 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     if (last := last_mount.find(directory)) and last.unit:
         start += f"; if that fails, `{shlex.join(['systemctl', 'status', last.unit])}` has the cause"
     return ClusterProblem(f"no daemon runs on {path}", start)
+
+
+def _diagnose_saved_client() -> ClusterProblem | None:
+    with suppress(OSError):
+        for file in sorted(credentials_directory(os.environ, os.geteuid()).glob("*.client")):
+            return ClusterProblem(
+                "no client is mounted, and this host is no member",
+                f"mount it again: aspen attach MOUNTPOINT < {shlex.quote(str(file))}",
+            )
+    return None
 
 
 def is_locked(directory: StateDirectory) -> bool:

@@ -73,7 +73,7 @@ class GlobalOptions:
             if not found[0].path.is_dir():
                 raise Failure(
                     f"you have mounted no client at {mountpoint}",
-                    advice="leave the path out for a member; a mount with state_dir= needs --state-dir",
+                    advice="name the mountpoint, or none for a member; state_dir= needs --state-dir",
                 )
         elif self._state_dir is None and not os.environ.get(STATE_DIR_VARIABLE):
             found = client_directories(os.geteuid())

@@ -228,10 +228,13 @@ class Client:
         )
 
     def _disconnected(self) -> tuple[str, str]:
-        causes = "; ".join(f"{address}: {cause}" for address, cause in self._link.failures.items())
+        by_cause: dict[str, list[str]] = {}
+        for address, cause in self._link.failures.items():
+            by_cause.setdefault(cause, []).append(address)
+        causes = "; ".join(f"{', '.join(where)}: {cause}" for cause, where in by_cause.items())
         return (
             f"no member admits this client ({causes or 'it is trying the first one'})",
-            "run `aspen status` on a member, and check that this host reaches that port",
+            "run `aspen status` on a member; if one does not answer, check that this host reaches its port",
         )
 
     def _status(self) -> Mapping[str, Any]:

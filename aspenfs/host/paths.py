@@ -110,6 +110,13 @@ def client_directories(uid: int) -> list[StateDirectory]:
     return [StateDirectory(pid.parent) for pid in sorted(runtime_path(uid).glob("*/daemon.pid"))]
 
 
+def credentials_directory(environ: Mapping[str, str], uid: int) -> Path:
+    """Returns where `aspen attach` saves the credentials of a user's clients."""
+    if uid == 0:
+        return Path("/etc/aspenfs")
+    return Path(environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")) / "aspenfs"
+
+
 def _xdg_state_home(environ: Mapping[str, str]) -> Path:
     """Returns $XDG_STATE_HOME or its default. A relative value is ignored, as the XDG specification
     requires.

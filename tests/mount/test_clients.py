@@ -17,6 +17,7 @@ from tests.mount.clients import ClientHost, add_client, make_export, open_secret
 from tests.mount.clusters import WAIT_S, Cluster, Node
 from tests.mount.mounting import BIN, ROOT, kill_with_keeper, wait_for
 from tests.mount.networks import without_mounts
+from tests.sizes import sized
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -94,6 +95,32 @@ def test_a_mount_that_cannot_work_is_refused_and_leaves_no_credentials(
     assert "aspen client add all refused" in host.refused(*attach, stdin=line.encode())
     assert not os.path.exists(host.credentials_file)
     assert not host.is_mounted()
+
+
+def test_a_refused_line_does_not_replace_the_credentials_of_a_mount(member: Node, host: ClientHost) -> None:
+    host.attach(old := add_client(member, "all", "twice"))
+    member.aspen("client", "revoke", "twice")
+    assert wait_for(lambda: host.member() is None, WAIT_S)
+    host.attach(add_client(member, "all", "twice"))
+    assert host.member() == member.number  # at once
+    saved = Path(host.credentials_file).read_bytes()
+    with pytest.raises(AssertionError, match="not saved: the token is unknown"):
+        host.attach(old)
+    assert Path(host.credentials_file).read_bytes() == saved
+
+
+def test_restarts_of_a_client_fail_no_call_by_path(member: Node, host: ClientHost) -> None:
+    """A restart outdates all names, so the next one falls between refusals and their repetitions."""
+    host.attach(add_client(member, "all", "restarted"))
+    loop = "while [ ! -e $1 ]; do mkdir -p $0/a; : > $0/a/t; mv $0/a/t $0/a/u; ls $0/a/u; done > /dev/null"
+    stop, places = host.base / "stop", [host.mountpoint / f"files/restarted/{n}" for n in range(6)]
+    host.sh("mkdir files/restarted")
+    loops = [subprocess.Popen(["bash", "-c", loop, one, stop], stderr=subprocess.PIPE) for one in places]
+    host.left.extend(loops)
+    for _ in range(sized(4, long=20)):
+        host.restart()
+    stop.touch()
+    assert [one.communicate(timeout=WAIT_S)[1] for one in loops] == [b""] * len(loops)
 
 
 def test_members_list_and_count_their_clients(member: Node, host: ClientHost) -> None:

@@ -104,7 +104,8 @@ def decode(text: str) -> JoinTicket:
     except ValueError:
         raise TicketMalformed("the join ticket is damaged or cut off: copy it again, all of it") from None
     if packed is None:
-        raise TicketMalformed(f"no join ticket: one begins with {TEXT_PREFIX}")
+        hint = "; this is a client's line, for `aspen attach`" if "aspenclient" in text else ""
+        raise TicketMalformed(f"no join ticket: one begins with {TEXT_PREFIX}{hint}")
     return _unpack_ticket(packed)
 
 

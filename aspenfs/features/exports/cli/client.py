@@ -12,7 +12,7 @@ from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_du
 from aspenfs.console.table import print_table
 
 F = TypeVar("F", bound=Callable[..., Any])
-_NOTES = ("began", "has_locks", "is_capped")
+_NOTES = ("began", "has_locks", "is_capped", "sealed")
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
 
 
@@ -41,6 +41,15 @@ def line_params(client: str, ttl_ms: int, pinned: tuple[str, ...]) -> dict[str, 
     return {"client": client, "ttl_s": -(-ttl_ms // 1000), "addresses": list(pinned)}
 
 
+def _warn_sealed(found: Mapping[str, Any]) -> None:
+    if found["sealed"]:
+        sealed = ", ".join(found["sealed"])
+        click.echo(
+            f"warning: sealed members refuse clients ({sealed}): run `aspen secrets unseal --cluster`",
+            err=True,
+        )
+
+
 def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool) -> None:
     """Prints the line that mounts an export. `echo` is built into the shell, so ps(1) shows no token."""
     command = f"echo {made['credentials']} | aspen attach /mnt/{export}"
@@ -55,6 +64,7 @@ def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bo
         click.echo(
             f"its token ends after {unused} without use, or with: aspen client revoke {made['client']}"
         )
+    _warn_sealed(made)
     if made["is_capped"]:
         longest = format_duration(made["ttl_s"])
         click.echo(f"note: --ttl is cut to {longest}, the max_lease_ttl of auth/token", err=True)
@@ -122,8 +132,9 @@ def _warn_silent(found: Mapping[str, Any]) -> None:
     "list",
     epilog=f"""\b
 With --json: {{"clients": [{{"name", "export", "accessor", "expires"}}], "silent": [MEMBER],
-"sessions": [{{"id", "client", "export", "member", "connected", "address", "host", "release",
-"since", "calls", "open_files"}}]}}. "host" and "release" are what the client says of itself.
+"sealed": [MEMBER], "sessions": [{{"id", "client", "export", "member", "connected", "address",
+"host", "release", "since", "calls", "open_files"}}]}}. "host" and "release" are what the client
+says of itself.
 
 {EXIT_CODES_HELP}""",
 )
@@ -152,6 +163,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     head = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
     print_table(head, sorted(rows), empty="no clients: aspen export create makes the first one")
     _warn_silent(found)
+    _warn_sealed(found)
 
 
 @client.command(epilog=EXIT_CODES_HELP)

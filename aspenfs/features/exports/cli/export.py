@@ -82,7 +82,7 @@ it replaces one, {LINE_JSON}.
     "--user",
     metavar="USER[:GROUP]",
     callback=_user,
-    help="As whom its clients act. Default: the owner of the first writable directory.",
+    help="As whom its clients act. Default: the owner of the first writable directory; for secrets, nobody.",
 )
 @click.option(
     "--client", "client_name", metavar="NAME", help="The name of its first client. Default: its own."

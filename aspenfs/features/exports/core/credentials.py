@@ -48,7 +48,7 @@ def decode(saved: bytes) -> ClientCredentials:
         if packed is None:
             raise errors.InvalidArgument(
                 f"these are no credentials of a client, which begin with {PREFIX}: `aspen export create` and "
-                "`aspen client add` on a member print them"
+                "`aspen client add` on a member print them; a join ticket is for `aspen join`"
             )
         match msgpack.unpackb(packed, use_list=False):
             case (str(), str(), str(), str(), tuple(where), tuple(known), bool(), *_) as fields:

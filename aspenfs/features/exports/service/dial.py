@@ -3,6 +3,8 @@
 It loads no X.509 library, which would take a third of a client's memory.
 """
 
+import os
+import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -16,7 +18,7 @@ from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream, strict_context
 from aspenfs.features.exports.core import protocol
-from aspenfs.features.exports.core.credentials import fingerprint
+from aspenfs.features.exports.core.credentials import ClientCredentials, fingerprint
 from aspenfs.features.exports.core.protocol import Attach, Attached
 from aspenfs.limits import KIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
 
@@ -64,6 +66,22 @@ async def attach(
     with suppress(OSError):  # the first read reports it
         addresses.tune(stream.socket, unsent_bytes=_UNSENT_BYTES, silence_ms=PEER_IDLE_MS)
     return stream, attached, more
+
+
+async def check(given: ClientCredentials) -> None:
+    """Raises the refusal of these credentials, or the last error if no member admits them."""
+    greeting = Attach(os.urandom(protocol.ID_BYTES), given.token, given.export, socket.gethostname(), "")
+    for address in given.addresses:
+        try:
+            stream, _, _ = await attach(
+                address, await fetch_authorities(address, given.fingerprints), greeting
+            )
+        except errors.AspenError as error:
+            if isinstance(error, errors.AccessDenied) or address == given.addresses[-1]:
+                raise
+        else:
+            stream.close()
+            return
 
 
 async def _exchange(

@@ -54,6 +54,10 @@ class Registry:
         self._secrets = secrets
         self._exports: Lru[str, StoredExport] = Lru(_EXPORTS_KEPT)
 
+    @property
+    def is_open(self) -> bool:
+        return self._secrets.seal.is_open
+
     async def _opened(self) -> UnsealedCore:
         seal = self._secrets.seal
         if seal.takeover is not None:

@@ -16,7 +16,7 @@ from aspenfs.features.exports.core.export import FILES, SECRETS, Export, ExportP
 from aspenfs.features.exports.service.server import ClientServer
 from aspenfs.features.secrets.core.router import CallerCredentials
 
-SESSIONS, EVICT = "clients.sessions", "clients.evict"
+SESSIONS, EVICT, SEALED = "clients.sessions", "clients.evict", "clients.sealed"
 NOBODY: Final = 65534
 _ID_MAX: Final = 2**32 - 2
 _PEER_S: Final = 3.0
@@ -33,6 +33,7 @@ class ExportControl:
         if (peers := self._resources.peers) is not None:
             peers.handle(SESSIONS, self._sessions_here)
             peers.handle(EVICT, self._evict_here)
+            peers.handle(SEALED, self._sealed_here)
 
     def commands(self) -> Mapping[str, Command]:
         return {
@@ -135,12 +136,21 @@ class ExportControl:
             "addresses": where,
             "began": began,
             "has_locks": self._resources.has_network,
+            "sealed": await self._sealed(),
         }
 
     async def _clients(self, call: Call) -> Mapping[str, Any]:
         await self._resources.store.barrier()
         clients = await self._registry.clients()
-        return {"clients": clients, **await self._ask_all(SESSIONS, None, self._server.sessions())}
+        found = await self._ask_all(SESSIONS, None, self._server.sessions())
+        return {"clients": clients, **found, "sealed": await self._sealed()}
+
+    async def _sealed(self) -> list[str]:
+        """Returns the names of the other members that refuse clients because they are sealed."""
+        return [row["member"] for row in (await self._ask_all(SEALED, None, []))["sessions"]]
+
+    async def _sealed_here(self, node: int, body: Any) -> Any:
+        return [] if self._registry.is_open else [{}]
 
     async def _revoke(self, call: Call) -> None:
         await self._resources.store.barrier()
@@ -158,7 +168,7 @@ class ExportControl:
         return self._server.evict(str(body))
 
     async def _ask_all(self, kind: str, body: Any, own: list[dict[str, Any]]) -> dict[str, Any]:
-        """Returns the sessions in the answers of all members, and the names of those that gave none."""
+        """Returns the rows in the answers of all members, and the names of those that gave none."""
         resources, names = self._resources, self._resources.node_names()
         answers = {resources.store.node_id: own}
 
