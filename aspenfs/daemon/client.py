@@ -37,7 +37,7 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
-from aspenfs.host import installation_guard, installed
+from aspenfs.host import free_memory, installation_guard, installed
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import repeat
 from aspenfs.vfs.coherence import Coherence
@@ -83,6 +83,7 @@ class Client:
         self._stop = trio.Event()
         self._is_kept = takeover is not None and takeover.is_successor
         self._is_unmounting = self._is_unmounted = False
+        self._calls_at_tick = self._calls_at_trim = 0
 
     async def run(self, progress: MountCallbacks) -> None:
         """Serves until unmounted, stopped by a signal, or asked to hand over."""
@@ -169,6 +170,11 @@ class Client:
         self._filesystem.paths.tick()
         if (attached := self._link.attached) is not None and attached.export != self._facts["export"]:
             self._facts["export"] = attached.export
+        calls = self._link.call_count
+        if calls == self._calls_at_tick != self._calls_at_trim:  # it has come to rest
+            self._calls_at_trim = calls
+            free_memory.give_back()
+        self._calls_at_tick = calls
 
     def _losses(self) -> tuple[int, int, float]:
         """Returns the counts of files and locks that were lost, and the time at which one last rose."""

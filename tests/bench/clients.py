@@ -23,6 +23,7 @@ import trio
 
 from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.features.exports.core import credentials
 from aspenfs.features.exports.core.export import Export
 from aspenfs.features.exports.core.protocol import FRAME_BYTES_MAX, Attach
@@ -192,6 +193,7 @@ def mounts(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, objec
             for workload, figure in workloads(place, source, arguments).items():
                 rows[workload][name].append(figure)
             shutil.rmtree(source)
+        time.sleep(4 * TICK_S * arguments.seconds)  # a client at rest returns freed memory
         for name, host in hosts.items():
             pids = host.pid, keeper_of(host)
             memory[name] = {
