@@ -47,7 +47,7 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
         )
     if cluster is None:
         missing = f"{path} holds no cluster" if path.exists() else f"{path} does not exist"
-        found = _diagnose_other_node(missing) or _diagnose_saved_client()
+        found = _diagnose_other_node(missing) or _diagnose_saved_client(missing)
         return found or ClusterProblem(f"no node here yet: {missing}", _MAKE)
     pid = holder_pid(directory)
     if is_locked(directory):
@@ -66,12 +66,12 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     return ClusterProblem(f"no daemon runs on {path}", start)
 
 
-def _diagnose_saved_client() -> ClusterProblem | None:
+def _diagnose_saved_client(missing: str) -> ClusterProblem | None:
     with suppress(OSError):
         for file in sorted(credentials_directory(os.environ, os.geteuid()).glob("*.client")):
             return ClusterProblem(
-                "no client is mounted, and this host is no member",
-                f"mount it again: aspen attach MOUNTPOINT < {shlex.quote(str(file))}",
+                f"no client is mounted, and no node is here: {missing}",
+                f"mount the client again: aspen attach MOUNTPOINT < {shlex.quote(str(file))}",
             )
     return None
 

@@ -179,6 +179,18 @@ def test_a_daemon_whose_mount_is_gone_is_not_healthy(directory: Path) -> None:
     assert "kill 4711" in output
 
 
+@pytest.fixture(autouse=True)
+def saved_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(status_diagnosis, "credentials_directory", lambda *_: tmp_path)
+    return tmp_path
+
+
+def test_a_host_with_saved_credentials_is_told_to_mount_them(directory: Path, saved_clients: Path) -> None:
+    (saved_clients / "demo-ci.client").touch()
+    output = status(directory / "none", code=NOT_RUNNING).output
+    assert f"aspen attach MOUNTPOINT < {saved_clients}/demo-ci.client" in output
+
+
 def test_where_no_node_ever_was_it_tells_how_to_make_one(directory: Path) -> None:
     output = status(directory / "none", code=NOT_RUNNING).output
     assert output.startswith("not running\n")
