@@ -221,15 +221,13 @@ class PathTracker:
         for name, (inode, _) in names.items():
             tree, parent = self._inodes.locate(name[0])
             self._record(name, inode).cached.add(name)
-            if (step := (*name, inode)) in numbers:
-                self._coherence.kernel.invalidate_entry(*name)
-                self.changed(name)
-                self._outdated[step] = numbers[step], self._ticks
-                continue
             with suppress(errors.AspenError):  # a damaged state: every cache is invalidated after its repair
                 if not tree.entry_is(parent, name[1], self._inodes.locate(inode)[1]):
                     self._coherence.kernel.invalidate_entry(*name)
                     self.changed(name)
+            if (step := (*name, inode)) in numbers:  # no invalidation, which would detach mounts inside
+                self.changed(name)
+                self._outdated[step] = numbers[step], self._ticks
 
     # --- calls ---
 
