@@ -327,6 +327,7 @@ class Worker:
         """The command asks again by itself when the daemon is back; then it is done once all the same."""
         done = subprocess.run(
             [*self.job.aspen, "--state-dir", self.job.state, "kv", "put", key(path).decode(), "-"],
+            cwd="/",  # getcwd(3) fails in a mount that is being unmounted
             input=pattern(seed, size),
             capture_output=True,
             timeout=60,
