@@ -8,7 +8,6 @@ import logging
 import mmap
 import os
 import resource
-import signal
 import time
 from collections.abc import Mapping
 from functools import partial
@@ -24,7 +23,7 @@ from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.takeover import Takeover
-from aspenfs.daemon.tasks import pause
+from aspenfs.daemon.tasks import pause, stop_at_signals
 from aspenfs.features.exports.core.export import TREES, Export
 from aspenfs.features.exports.service.link import WAIT_S, MemberLink
 from aspenfs.features.exports.tree.remote import RemoteExport
@@ -99,7 +98,7 @@ class Client:
             await nursery.start(control.serve, str(self._directory.control_socket))
             nursery.start_soon(repeat, TICK_S, self._tick)
             nursery.start_soon(repeat, _SWEEP_S, self._sweep)
-            nursery.start_soon(self._signals)
+            nursery.start_soon(stop_at_signals, self._unmount)
             if takeover is not None:
                 nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
                 takeover.begin_serving()
@@ -204,14 +203,11 @@ class Client:
         if self._options.foreground:  # whoever runs the keeper takes the service for ended
             self._stop.set()
 
-    async def _signals(self) -> None:
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
-            async for number in received:
-                log.info("stopping signal=%s", signal.Signals(number).name)
-                self._is_unmounting = True
-                if self._takeover is not None:
-                    self._takeover.stopping()
-                self._stop.set()
+    def _unmount(self) -> None:
+        self._is_unmounting = True
+        if self._takeover is not None:
+            self._takeover.stopping()
+        self._stop.set()
 
     async def _finish(self, *, hands_over: bool) -> None:
         """Waits for the writes that are on their way. For a successor the session stays at the member."""

@@ -9,7 +9,6 @@ import gc
 import logging
 import mmap
 import os
-import signal
 from functools import partial
 from typing import Final
 
@@ -43,7 +42,7 @@ from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.daemon.takeover import Takeover
-from aspenfs.daemon.tasks import BackgroundTasks, pause
+from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.trees import Trees
 from aspenfs.features import records
 from aspenfs.features.files.core.schema import SCHEMA
@@ -283,7 +282,7 @@ class Node:
                 nursery.start_soon(self.trees.run)
                 nursery.start_soon(self.chunks.collection.run)
                 nursery.start_soon(self.expiry.run)
-                nursery.start_soon(self._signals)
+                nursery.start_soon(stop_at_signals, self._unmount)
                 nursery.start_soon(self.events.run)
                 if takeover is not None:
                     nursery.start_soon(takeover.listen, self.stop.set, self._keeper_gone)
@@ -483,11 +482,8 @@ class Node:
         await self.store.ahead.wait()
         return await self.store.committed()
 
-    async def _signals(self) -> None:
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
-            async for number in received:
-                log.info("stopping signal=%s", signal.Signals(number).name)
-                self._is_unmounting = True
-                if self.takeover is not None:
-                    self.takeover.stopping()
-                self.stop.set()
+    def _unmount(self) -> None:
+        self._is_unmounting = True
+        if self.takeover is not None:
+            self.takeover.stopping()
+        self.stop.set()

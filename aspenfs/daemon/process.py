@@ -55,7 +55,7 @@ _Maker = Callable[[MountOptions, StateDirectory, Takeover | None], _Daemon]
 
 
 def _load(options: MountOptions) -> _Maker:
-    """Imports the modules of a client or of a member. A client needs a third of a member's memory."""
+    """Imports the modules of a client or of a member. A client saves the memory of a member's modules."""
     if options.client is not None:
         from aspenfs.daemon.client import Client
 

@@ -1,6 +1,7 @@
-"""Runs a volume's background tasks: work that continues after the call that started it has returned."""
+"""A daemon's tasks: the wait for signals, and a volume's work that continues after its call has returned."""
 
 import logging
+import signal
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
@@ -19,6 +20,14 @@ async def pause() -> None:
     request.
     """
     await trio.sleep(MOMENT_S)
+
+
+async def stop_at_signals(stop: Callable[[], None]) -> None:
+    """Calls `stop` for each SIGTERM and SIGINT, until cancelled."""
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
+        async for number in received:
+            log.info("stopping signal=%s", signal.Signals(number).name)
+            stop()
 
 
 class BackgroundTasks:
