@@ -29,6 +29,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
+from aspenfs.features.exports.core.export import paths_text
 from aspenfs.fuse import mounts
 from aspenfs.host import installation_guard, installed
 from aspenfs.host.display import loss_text
@@ -221,8 +222,7 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
 
 def _print_client(client: Mapping[str, Any]) -> None:
     export, time = client["export"], format_duration(client["seconds"])
-    paths = " ".join(one["path"] + (":ro" if one["read_only"] else "") for one in export["paths"])
-    click.echo(f"  export {export['name']}: {paths}; it acts as {export['uid']}:{export['gid']}")
+    click.echo(f"  export {export['name']}: {paths_text(export)}; it acts as {export['uid']}:{export['gid']}")
     if client["connected"]:
         click.echo(f"  connected to {client['member']} at {client['address']} for {time}")
     else:

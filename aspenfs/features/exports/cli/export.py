@@ -14,6 +14,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.exports.cli.client import LINE_JSON, line_options, line_params, print_line
+from aspenfs.features.exports.core.export import paths_text
 
 
 @click.group(
@@ -49,10 +50,6 @@ def _path(text: str, mountpoint: str, *, read_only: bool) -> tuple[bytes, bool]:
     """Returns a path relative to the top of the tree, and whether it is writable."""
     path = text.removesuffix(":ro")
     return os.fsencode(path.removeprefix(mountpoint + "/")), not read_only and path == text
-
-
-def _paths_text(described: Mapping[str, Any]) -> str:
-    return " ".join(one["path"] + (":ro" if one["read_only"] else "") for one in described["paths"])
 
 
 def _user_text(described: Mapping[str, Any]) -> str:
@@ -120,7 +117,7 @@ def create(
         made = control.call("export.create", name=name, replace=replace, **wanted, **line).result
     if not (quiet or as_json):
         click.echo(
-            f"export {name}: {_paths_text(made['export'])}; its clients act as {_user_text(made['export'])}"
+            f"export {name}: {paths_text(made['export'])}; its clients act as {_user_text(made['export'])}"
         )
     if not replace:
         print_line(made, name, quiet=quiet, as_json=as_json)
@@ -140,7 +137,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    rows = [(one["name"], _user_text(one), str(len(one["clients"])), _paths_text(one)) for one in found]
+    rows = [(one["name"], _user_text(one), str(len(one["clients"])), paths_text(one)) for one in found]
     print_table(
         ("EXPORT", "ACTS AS", "CLIENTS", "PATHS"), rows, empty="no exports: aspen export create makes one"
     )

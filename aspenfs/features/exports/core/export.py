@@ -2,7 +2,7 @@
 
 import re
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
@@ -59,6 +59,11 @@ class Export(NamedTuple):
         """Returns the export as `aspen export list --json` shows it."""
         paths = [{"path": str(path), "read_only": not path.is_writable} for path in self.paths]
         return {"name": self.name, "paths": paths, "uid": self.uid, "gid": self.gid}
+
+
+def paths_text(described: Mapping[str, Any]) -> str:
+    """Returns the paths of `Export.described` as `aspen export create` takes them."""
+    return " ".join(one["path"] + (":ro" if one["read_only"] else "") for one in described["paths"])
 
 
 def check_name(name: object, of: str) -> str:

@@ -213,6 +213,11 @@ def check_call(value: Any) -> WireCall:
     return call
 
 
+def ino_of(number: int) -> int:
+    """Returns the `ino` of an inode's number on the wire."""
+    return number & ~(-1 << TREE_SHIFT)
+
+
 def weight(name: str, arguments: Any, frame_bytes: int) -> int:
     """Returns what a call counts against CALL_BYTES_MAX."""
     if name == "copy":  # it takes a step in each turn of the loop

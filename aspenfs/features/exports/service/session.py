@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors, limits
 from aspenfs.features.exports.core.export import SECRETS, ExportPath
-from aspenfs.features.exports.core.protocol import TREE_SHIFT
+from aspenfs.features.exports.core.protocol import ino_of
 from aspenfs.features.exports.service.permissions import ExportUser
 from aspenfs.features.exports.service.registry import Grant
 from aspenfs.features.exports.service.scopes import FilesScope, KvScope, Scope, SecretsScope
@@ -70,7 +70,7 @@ class Opened:
 
     @property
     def ino(self) -> int:
-        return self.number & ~(-1 << TREE_SHIFT)
+        return ino_of(self.number)
 
 
 class Session:

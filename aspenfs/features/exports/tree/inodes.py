@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.exports.core.export import FILES, TREES, Export, ExportPath
-from aspenfs.features.exports.core.protocol import TREE_SHIFT
+from aspenfs.features.exports.core.protocol import ino_of
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr
 
@@ -62,9 +62,8 @@ class RemoteInodes:
         self._by_ticket: dict[bytes, RemoteInode] = {}
         self.stems: dict[int, dict[bytes, int | ExportPath]] = {}
         self.stem_parents: dict[int, int] = {}
-        self.unused: dict[
-            int, float
-        ] = {}  # inodes that the kernel may not have, and since when; oldest first
+        # The inodes that the kernel may not have, and since when; the oldest first.
+        self.unused: dict[int, float] = {}
         self._stem_numbers: dict[bytes, int] = mount.table(f"{TREES[tree]}.stems")
         self._last_ino = _FIRST_COUNTED
 
@@ -88,10 +87,9 @@ class RemoteInodes:
 
     def find(self, ino: int) -> RemoteInode:
         """Returns an inode for a call. Raises ReadOnly for a stem, since only changes ask for those."""
-        inode = self.by_ino.get(ino)
-        if inode is None or ino in self.stems:
-            if ino in self.stems:
-                raise errors.ReadOnly("this directory is above the export")
+        if ino in self.stems:
+            raise errors.ReadOnly("this directory is above the export")
+        if (inode := self.by_ino.get(ino)) is None:
             raise errors.Stale(f"inode {ino} is forgotten")
         return inode
 
@@ -99,7 +97,7 @@ class RemoteInodes:
         """Returns the inode for an entry of an answer, and makes it if it is new."""
         inode = self.by_number.get(number)
         if inode is None:
-            ino = number & ~(-1 << TREE_SHIFT)
+            ino = ino_of(number)
             is_stable = self.tree == FILES or ino == ROOT
             inode = self.by_ino.get(ino) if is_stable else self._by_ticket.get(ticket)
             if inode is None:
@@ -116,7 +114,7 @@ class RemoteInodes:
 
     def with_ticket(self, number: int, ticket: bytes) -> RemoteInode | None:
         """Returns the inode whose ticket the member has resolved to `number`."""
-        ino = number & ~(-1 << TREE_SHIFT)
+        ino = ino_of(number)
         return self.by_ino.get(ino) if self.tree == FILES or ino == ROOT else self._by_ticket.get(ticket)
 
     def bind(self, inode: RemoteInode, number: int) -> None:

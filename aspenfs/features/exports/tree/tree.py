@@ -80,8 +80,7 @@ class RemoteTree(Tree):
     # --- reading ---
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
-        if len(name) > NAME_BYTES_MAX:
-            raise errors.NameTooLong(name)
+        name = _checked(name)
         if (stem := self._inodes.stems.get(parent)) is None:
             return self._entry(
                 await self._remote.call_by_path("lookup", self._inodes.find(parent), name), parent
