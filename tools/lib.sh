@@ -21,6 +21,7 @@ DEBIAN_DEV=(
     "iproute2       command -v ip"
     "nftables       test -x /usr/sbin/nft"
     "age            command -v age"
+    "zstd           command -v zstd"
     "gnupg          command -v gpg-agent"
     "gnutls-bin     command -v certtool"
     "curl           command -v curl"

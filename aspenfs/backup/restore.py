@@ -9,13 +9,13 @@ import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.backup import chunk_placement, new_cluster
 from aspenfs.backup.chunk_placement import RestoreDestination, RestoreUploader
 from aspenfs.backup.format import BackupHeader, BackupTrailer
-from aspenfs.backup.verification import BackupProgress, read
+from aspenfs.backup.verification import BackupProgress, Readable, read
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.members import manager
@@ -49,7 +49,7 @@ class RestoreResult(NamedTuple):
 
 
 def restore(
-    file: BinaryIO,
+    file: Readable,
     file_name: str,
     directory: Path,
     *,

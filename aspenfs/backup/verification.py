@@ -6,7 +6,7 @@ format is in `format.py`; `restore.py` uses the content.
 """
 
 from collections.abc import Callable
-from typing import BinaryIO, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from blake3 import blake3
 
@@ -19,6 +19,11 @@ from aspenfs.errors import Corrupt
 from aspenfs.kv import records, rows
 from aspenfs.kv.rows import Row
 from aspenfs.limits import MIB
+
+
+class Readable(Protocol):
+    def read(self, size: int, /) -> bytes:
+        """Returns the next bytes, about `size` at most, and none at the end."""
 
 
 class BackupSink(Protocol):
@@ -171,7 +176,7 @@ def is_carried(record: bytes, is_thin: bool) -> bool:
 
 
 def read(
-    file: BinaryIO,
+    file: Readable,
     name: str,
     contents: BackupSink | None = None,
     progress: Callable[[BackupProgress], object] = lambda _: None,

@@ -43,7 +43,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
         "restart",
         "Replace the daemon, while programs go on using the mount.",
     ),
-    "restore": ("aspenfs.cli.restore", "restore", "Make a new cluster of a backup."),
+    "restore": ("aspenfs.cli.restore", "restore", "Make a new cluster of a backup; take a path out."),
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a loss of power."),
     "status": ("aspenfs.cli.status", "status", "Is it healthy, and if not, what to do."),
     "ticket": ("aspenfs.cli.ticket", "ticket", "What lets a new node in: create, list, revoke."),

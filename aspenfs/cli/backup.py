@@ -3,7 +3,7 @@ file.
 
 The daemon sends the bytes and this process writes them, so the file is created with the caller's rights.
 Every byte is verified on the way, and the file gets its name only once it is complete and durable.
-`backup/` defines the content.
+`backup/` defines the content, and `backup/encoding.py` its compression and encryption.
 """
 
 import contextlib
@@ -12,15 +12,17 @@ import os
 import stat
 import sys
 import tempfile
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import IO, Any, BinaryIO
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from aspenfs import errors
+from aspenfs.backup import encoding
 from aspenfs.backup.format import BackupHeader, BackupTrailer
-from aspenfs.backup.verification import BackupProgress, BackupVerifier, read
+from aspenfs.backup.verification import BackupProgress, BackupVerifier, Readable, read
 from aspenfs.console.amounts import RETENTION
 from aspenfs.console.client import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
@@ -32,33 +34,65 @@ from aspenfs.console.output import (
     format_size,
     local_time,
     print_json,
+    to_json,
     utc,
 )
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.host.disk import sync_directory
+from aspenfs.host.system import SystemEntropy
+from aspenfs.text import decode_text
+
+if TYPE_CHECKING:
+    from aspenfs.features.secrets.core.age.file import AgeIdentity, AgeRecipient
 
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
+
+identity_option = click.option(
+    "--identity",
+    "identity_files",
+    metavar="FILE",
+    type=click.Path(dir_okay=False),
+    multiple=True,
+    help="Decrypt with the keys in this file, as age-keygen writes it. May be repeated.",
+)
 
 
 @click.command(
     epilog=f"""\b
 Examples:
   aspen backup /srv/backups/demo-2026-11-25.aspen
-  aspen backup - | zstd | ssh vault 'cat > demo.aspen.zst'
-  aspen backup --verify /srv/backups/demo-2026-11-25.aspen
+  aspen backup --compress --encrypt-to age1… - | ssh vault 'cat > demo.aspen.zst.age'
+  aspen backup --verify --identity backup.key demo.aspen.zst.age
 
 \b
 It is one moment of the whole cluster: everything that was written before the command was started, and
 nothing that came later than its revision. Keys, files, members; but no private keys of nodes and no CA.
-`aspen restore` makes a new cluster of it.
+`aspen restore` makes a new cluster of it, or takes one path out of it.
 With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "blobs", "bytes", "lost"}};
 "lost" are the chunks that could not be read: {{"chunk", "cause"}}. With --keep-objects also
-"objects_kept_until".
+"objects_kept_until". If FILE is -, the summary or the JSON goes to stderr.
 
 {EXIT_CODES_HELP}"""
 )
 @click.argument("file", metavar="FILE")
 @click.option("--verify", is_flag=True, help="Read FILE, which is there, from its first byte to its last.")
+@identity_option
+@click.option("--compress", is_flag=True, help="Compress it with zstd.")
+@click.option(
+    "--encrypt-to",
+    "recipients",
+    metavar="RECIPIENT",
+    multiple=True,
+    help="Encrypt it with age for this public key (age1…). May be repeated.",
+)
+@click.option(
+    "--recipients-file",
+    "recipient_files",
+    metavar="FILE",
+    type=click.Path(dir_okay=False),
+    multiple=True,
+    help="Encrypt it for the public keys in this file, one a line. May be repeated.",
+)
 @click.option("--force", is_flag=True, help="Replace FILE if it is there.")
 @click.option(
     "--stale",
@@ -79,6 +113,10 @@ def backup(
     settings: GlobalOptions,
     file: str,
     verify: bool,
+    identity_files: tuple[str, ...],
+    compress: bool,
+    recipients: tuple[str, ...],
+    recipient_files: tuple[str, ...],
     force: bool,
     stale: bool,
     skip_damaged: bool,
@@ -86,56 +124,94 @@ def backup(
     as_json: bool,
 ) -> None:
     """Write the whole cluster into FILE (- is stdout), while it serves."""
-    if verify and (force or stale or skip_damaged or keep_ms):
-        raise click.UsageError("--verify only reads: it goes with no other option but --json")
-    if file == "-" and as_json and not verify:
-        raise click.UsageError("stdout is the backup: --json needs a FILE")
-    with failures(), ProgressReporter(quiet=as_json) as reporter:
-        if verify:
-            header, end, lost = _verify(file, reporter)
-        else:
-            thin = {"keep_ms": keep_ms} if keep_ms else {}
-            header, end, lost = _take(
-                settings, file, force, reporter, stale=stale, skip_damaged=skip_damaged, **thin
-            )
-    _print_result(file, header, end, lost, verify, as_json)
+    is_encrypted = bool(recipients or recipient_files)
+    if verify and (force or stale or skip_damaged or keep_ms or compress or is_encrypted):
+        raise click.UsageError("--verify only reads: it goes with no other option but --identity and --json")
+    if identity_files and not verify:
+        raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
+    with failures():
+        identities, keys = read_identities(identity_files), _read_recipients(recipients, recipient_files)
+        with ProgressReporter(quiet=as_json) as reporter:
+            if verify:
+                header, end, lost = _verify(file, identities, reporter)
+            else:
+                thin = {"keep_ms": keep_ms} if keep_ms else {}
+                params = {"stale": stale, "skip_damaged": skip_damaged, **thin}
+                encode = partial(encoding.encode, compress=compress, recipients=keys, entropy=SystemEntropy())
+                header, end, lost = _take(settings, file, force, encode, reporter, **params)
+    form = ", compressed" * compress + ", encrypted" * is_encrypted
+    _print_result(file, header, end, lost, verify, form, as_json)
     if lost:
         sys.exit(EXIT_REFUSED)
+
+
+def _read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRecipient]":
+    """Parses the recipients. An empty argument or file is an error, or the backup would be plain."""
+    sources = [("--encrypt-to", text) for text in texts]
+    sources += [(file, decode_text(Path(file).read_bytes())) for file in files]
+    found: list[AgeRecipient] = []
+    for place, text in sources:
+        from aspenfs.features.secrets.core.age.keys import read_recipients
+
+        try:
+            if not (some := read_recipients(text)):
+                raise errors.InvalidArgument("there is no recipient")
+        except errors.InvalidArgument as error:
+            cause = str(error) if place in files else str(error).removeprefix("line 1: ")
+            advice = "`age-keygen -o KEY` makes a key, and `age-keygen -y KEY` prints its recipient"
+            raise Failure(f"{place}: {cause}", advice=advice, name=type(error).__name__) from None
+        found += some
+    return found
+
+
+def read_identities(files: Sequence[str]) -> "Sequence[AgeIdentity]":
+    """Reads the files of --identity. It may ask for a passphrase, so call it before progress is shown."""
+    if not files:
+        return ()
+    from aspenfs.features.secrets.cli.sops_keys import identities
+
+    return identities(files, {})
 
 
 BackupSummary = tuple[BackupHeader, BackupTrailer, tuple[tuple[bytes, str], ...]]
 
 
 def _take(
-    settings: GlobalOptions, file: str, force: bool, reporter: ProgressReporter, **params: int
+    settings: GlobalOptions,
+    file: str,
+    force: bool,
+    encode: Callable[[Iterable[bytes]], Iterable[bytes]],
+    reporter: ProgressReporter,
+    **params: int,
 ) -> BackupSummary:
     reporter.say("waiting for the daemon")
     checker = BackupVerifier(file)
-    with _open_output(file, force) as target:
 
-        def item(piece: Mapping[str, Any]) -> None:
-            target.write(piece["data"])
+    def verified(client: ControlClient) -> Iterator[bytes]:
+        for piece in client.stream("backup", **params):
             checker.feed(piece["data"])
+            yield piece["data"]
             _show(reporter, checker.progress, piece["rows_total"], piece["blobs_total"])
+        checker.finish()  # before the compressed or encrypted stream gets its end
 
+    with _open_output(file, force) as target:
         timeout_s = max(settings.timeout_s, _WAIT_S)
         with ControlClient(str(settings.directory.control_socket), timeout_s=timeout_s) as client:
-            client.follow("backup", item, **params)
-        header, end = checker.finish()
+            target.writelines(encode(verified(client)))
         reporter.say("waiting for the disk")
     progress = checker.progress
     assert progress is not None
-    return header, end, progress.lost
+    return *checker.finish(), progress.lost
 
 
-def _verify(file: str, reporter: ProgressReporter) -> BackupSummary:
+def _verify(file: str, identities: "Sequence[AgeIdentity]", reporter: ProgressReporter) -> BackupSummary:
     seen: list[BackupProgress] = []
 
     def note(progress: BackupProgress) -> None:
         seen[:] = [progress]
         _show(reporter, progress, progress.header.rows, 0)
 
-    with open_input(file) as source:
+    with open_input(file, identities) as source:
         header, end = read(source, file, progress=note)
     return header, end, seen[-1].lost
 
@@ -160,12 +236,17 @@ def _print_result(
     end: BackupTrailer,
     lost: tuple[tuple[bytes, str], ...],
     verified: bool,
+    form: str,
     as_json: bool,
 ) -> None:
     if as_json:
-        print_json({"file": file, **describe_backup(header, end, lost)})
+        summary = {"file": file, **describe_backup(header, end, lost)}
+        if file == "-" and not verified:
+            click.echo(to_json(summary), err=True)
+        else:
+            print_json(summary)
         return
-    name, verb = "the backup" if file == "-" else file, "is whole" if verified else "written"
+    name, verb = "the backup" if file == "-" else file, "is whole" if verified else f"written{form}"
     for line in (
         f"{name} {verb}: {header.cluster}, revision {header.index}, {local_time(header.created_ns)}",
         f"  {end.rows:,} rows, {end.blobs:,} chunks, {format_size(end.row_bytes + end.blob_bytes)}",
@@ -207,11 +288,11 @@ def print_lost(lost: tuple[tuple[bytes, str], ...]) -> None:
 # --- files ---
 
 
-def open_input(file: str) -> contextlib.AbstractContextManager[BinaryIO]:
-    """Opens `file` for reading, or returns stdin for -."""
-    if file == "-":
-        return contextlib.nullcontext(sys.stdin.buffer)
-    return open(file, "rb")
+@contextlib.contextmanager
+def open_input(file: str, identities: "Sequence[AgeIdentity]" = ()) -> Generator[Readable, None, None]:
+    """Provides the plain backup in `file`, or on stdin for -, in whichever form that has."""
+    with contextlib.nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
+        yield encoding.decode(source, file, identities)
 
 
 @contextlib.contextmanager
@@ -221,14 +302,14 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
     A regular file appears, complete and durable, only if the block ends without an error.
     """
     if file == "-":
-        if sys.stdout.isatty():
-            raise click.UsageError("a terminal is no place for a backup: name a FILE, or use a pipe")
+        _refuse_terminal(sys.stdout)
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
     target = Path(os.path.abspath(file))
     if _is_special(target):
         with open(target, "wb") as device:
+            _refuse_terminal(device)
             yield device
         return
     if target.exists() and not force:
@@ -244,6 +325,11 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
         sync_directory(target.parent)
     finally:
         draft.unlink(missing_ok=True)
+
+
+def _refuse_terminal(output: IO[Any]) -> None:
+    if output.isatty():
+        raise click.UsageError("a terminal is no place for a backup: name a FILE, or use a pipe")
 
 
 def _is_special(target: Path) -> bool:

@@ -1,6 +1,7 @@
-"""`aspen restore`: restores a backup as a new cluster of one node, in an empty state directory."""
+"""`aspen restore`: restores a backup as a new cluster of one node, or lists or takes out one of its paths."""
 
 import os
+import stat
 import sys
 import time
 from contextlib import ExitStack
@@ -9,15 +10,35 @@ from pathlib import Path
 import click
 
 from aspenfs import errors
+from aspenfs.backup import extraction
 from aspenfs.backup.chunk_placement import RestoreDestination
+from aspenfs.backup.entries import NO_OWNER, Entry
 from aspenfs.backup.restore import RestoreResult
 from aspenfs.backup.restore import restore as restore_from
+from aspenfs.backup.verification import Readable
 from aspenfs.cli import bucket_login
-from aspenfs.cli.backup import describe_backup, open_input, print_lost, progress_callback
+from aspenfs.cli.backup import (
+    describe_backup,
+    identity_option,
+    open_input,
+    print_lost,
+    progress_callback,
+    read_identities,
+)
 from aspenfs.cli.bootstrap import StateDirectorySetup
 from aspenfs.cli.mount_advice import mount_line
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, format_size, print_json
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    EXIT_REFUSED,
+    Failure,
+    escape_bytes,
+    failures,
+    format_size,
+    local_time,
+    print_json,
+    utc,
+)
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
@@ -27,8 +48,10 @@ from aspenfs.host.system import SystemClock, SystemEntropy
     epilog=f"""\b
 Examples:
   aspen restore /srv/backups/demo-2026-11-25.aspen --state-dir /var/lib/aspenfs
-  ssh vault 'zstd -dc demo.aspen.zst' | aspen restore - --name demo2
+  ssh vault 'cat demo.aspen.zst.age' | aspen restore - --identity backup.key --name demo2
   aspen restore demo.aspen --chunks s3://storage/demo2
+  aspen restore demo.aspen --list --path files/reports
+  aspen restore demo.aspen --path files/reports/2026 --to /tmp/found
 
 \b
 The new cluster has an id, keys and a CA of its own, and this host as its only member: nodes of the old one
@@ -36,6 +59,13 @@ cannot meet it by mistake. Revisions go on behind the backup's. Every byte is ve
 error the directory is as empty as it was.
 With --json: {{"state_directory", "cluster", "cluster_id", "node", "revision", "backup"}}; "backup" as
 aspen backup --json has it.
+
+\b
+--path makes no cluster, and needs no daemon. It copies a file or directory of files/, a key or directory of
+kv/, or a repository of forge/, and replaces nothing. If a name must be left out, the exit code is 1.
+With --json: {{"path", "entries", "bytes", "left_out", "unset", "backup"}}; "left_out" are
+{{"path", "cause"}}, and "unset" counts the attributes that could not be set.
+With --list and --json, for each entry: {{"name", "mode", "uid", "gid", "size", "modified", "target"}}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -48,6 +78,12 @@ aspen backup --json has it.
 )
 @click.option("--name", metavar="NAME", help="What the new cluster is called.  [default: as in the backup]")
 @click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
+@identity_option
+@click.option("--path", metavar="PATH", help="Take out only this path of the mount, such as files/reports.")
+@click.option(
+    "--to", metavar="DIR", type=click.Path(file_okay=False), help="Where --path puts it.  [default: .]"
+)
+@click.option("--list", "lists", is_flag=True, help="List the directory that --path names; write nothing.")
 @json_option
 @click.pass_obj
 def restore(
@@ -56,14 +92,36 @@ def restore(
     own_state_dir: str | None,
     name: str | None,
     chunks: str | None,
+    identity_files: tuple[str, ...],
+    path: str | None,
+    to: str | None,
+    lists: bool,
     as_json: bool,
 ) -> None:
-    """Make a new cluster of the backup in FILE (- is stdin)."""
-    with failures(), ProgressReporter(quiet=as_json) as reporter:
-        directory = settings.directory
-        if own_state_dir:
-            directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
-        made = _restore(file, directory, name, chunks, reporter)
+    """Make a new cluster of the backup in FILE (- is stdin), or take one path out of it.
+
+    The backup may be compressed with zstd and encrypted with age.
+    """
+    if (lists or path is not None) and (own_state_dir, name, chunks) != (None, None, None):
+        raise click.UsageError(
+            "--path and --list make no cluster: leave out --state-dir, --name and --chunks"
+        )
+    if to is not None and (lists or path is None):
+        raise click.UsageError("--to goes with --path, and not with --list")
+    with failures():
+        names = extraction.split_path(path or "")
+        if path is not None and not (names or lists):
+            raise click.UsageError("--path needs a path below files/, kv/ or forge/, or one of these")
+        with open_input(file, read_identities(identity_files)) as source:
+            if lists:
+                return _list(source, file, names, as_json)
+            if names:
+                return _extract(source, file, names, Path(to or "."), as_json)
+            directory = settings.directory
+            if own_state_dir:
+                directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
+            with ProgressReporter(quiet=as_json) as reporter:
+                made = _restore(source, file, directory, name, chunks, reporter)
     if as_json:
         print_json(
             {
@@ -84,9 +142,14 @@ def restore(
 
 
 def _restore(
-    file: str, directory: StateDirectory, name: str | None, chunks: str | None, reporter: ProgressReporter
+    source: Readable,
+    file: str,
+    directory: StateDirectory,
+    name: str | None,
+    chunks: str | None,
+    reporter: ProgressReporter,
 ) -> RestoreResult:
-    with open_input(file) as source, ExitStack() as stack:
+    with ExitStack() as stack:
         destination = None
         if chunks is not None:
             address = bucket_login.located(chunks)
@@ -127,3 +190,50 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None) -> None:
     elif made.borrowed:
         click.echo(f"  once mounted, it copies the old cluster's objects to {chunks}: aspen chunks status")
     print_lost(made.lost)
+
+
+# --- one path ---
+
+
+def _list(source: Readable, file: str, names: list[bytes], as_json: bool) -> None:
+    with ExitStack() as waiting:
+        reporter = waiting.enter_context(ProgressReporter(quiet=as_json or not sys.stderr.isatty()))
+        for entry in extraction.list_path(source, file, names, progress_callback(reporter)):
+            waiting.close()  # the progress bar ends before the first line
+            _print_entry(entry, as_json)
+
+
+def _print_entry(entry: Entry, as_json: bool) -> None:
+    attr, name, target = entry.attr, escape_bytes(entry.name), escape_bytes(entry.target)
+    uid, gid = (None if each == NO_OWNER else each for each in (attr.uid, attr.gid))
+    mode, size = stat.filemode(attr.mode), 0 if stat.S_ISDIR(attr.mode) else attr.size
+    if as_json:
+        fields = {"name": name, "mode": mode, "uid": uid, "gid": gid, "size": size}
+        print_json({**fields, "modified": utc(attr.mtime_ns), "target": target or None})
+    else:
+        owner = " ".join(f"{'-' if each is None else each:>5}" for each in (uid, gid))
+        link = f" -> {target}" if target else ""
+        click.echo(f"{mode} {owner} {size:>13,} {local_time(attr.mtime_ns)} {name}{link}")
+
+
+def _extract(source: Readable, file: str, names: list[bytes], directory: Path, as_json: bool) -> None:
+    with ProgressReporter(quiet=as_json) as reporter:
+        made, header, end = extraction.extract(source, file, names, directory, progress_callback(reporter))
+    path = escape_bytes(os.fsencode(made.path))
+    left_out = [{"path": escape_bytes(each), "cause": cause} for each, cause in made.left_out.items()]
+    unset = {escape_bytes(what): count for what, count in made.unset.items()}
+    if as_json:
+        counts = {"entries": made.entries, "bytes": made.file_bytes, "left_out": left_out, "unset": unset}
+        print_json({"path": path, **counts, "backup": describe_backup(header, end, made.lost)})
+    else:
+        if made.entries:
+            count = f"{made.entries:,} {'entry' if made.entries == 1 else 'entries'}"
+            click.echo(
+                f"{path}: {count}, {format_size(made.file_bytes)}, as of {local_time(header.created_ns)}"
+            )
+        for what, number in unset.items():
+            click.echo(f"  not set: {what}, on {number:,}; it needs root or another file system", err=True)
+        for each in left_out:
+            click.echo(f"LEFT OUT: {each['path']}: {each['cause']}", err=True)
+    if left_out:
+        sys.exit(EXIT_REFUSED)

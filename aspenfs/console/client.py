@@ -27,6 +27,7 @@ _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
 _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
 _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
+_WENT_AWAY = "the daemon went away before it answered: ask again"
 # Errors after which the same request may succeed.
 TRANSIENT = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed, errors.NoSpace)
 
@@ -144,7 +145,14 @@ class ControlClient:
         except StopIteration as stop:
             return stop.value
         except _Lost:
-            raise errors.Unreachable("the daemon went away before it answered: ask again") from None
+            raise errors.Unreachable(_WENT_AWAY) from None
+
+    def stream(self, method: str, **params: Any) -> Iterator[Any]:
+        """Sends a request once and yields its items, for a caller that pulls them. Raises as `follow`."""
+        try:
+            yield from self._exchange(method, params)
+        except _Lost:
+            raise errors.Unreachable(_WENT_AWAY) from None
 
     def call_during_watch(self, method: str, **params: Any) -> Any:
         """Sends a request from a second thread over the connection of a running watch, and returns its

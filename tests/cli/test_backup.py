@@ -5,6 +5,7 @@ import io
 import json
 import os
 import stat
+import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import redirect_stderr
@@ -161,7 +162,8 @@ def test_stdout_gets_the_bytes_and_nothing_else(place: Path, sender: Sender, who
     assert result.exit_code == 0
     assert result.stdout_bytes == whole
     assert "the backup written" in result.stderr
-    assert run(place, "backup", "-", "--json").exit_code == USAGE
+    result = run(place, "backup", "-", "--json")
+    assert (result.exit_code, result.stdout_bytes, json.loads(result.stderr)["blobs"]) == (0, whole, 4)
     assert run(place, "backup", "--verify", "--force", "x").exit_code == USAGE
 
 
@@ -188,6 +190,104 @@ def test_verifying_names_offset_and_cause(place: Path, tmp_path: Path, whole: by
     assert f"{path}: corrupt at offset" in result.stderr
     assert "cut off" in result.stderr
     assert run(place, "backup", "--verify", str(tmp_path / "never")).exit_code == REFUSED
+
+
+# --- compressed and encrypted; zstd and age are the judges ---
+
+
+def through(data: bytes, *command: object) -> bytes:
+    return subprocess.run([str(word) for word in command], input=data, capture_output=True, check=True).stdout
+
+
+def a_key(path: Path) -> str:
+    """Writes an identity, and returns its recipient."""
+    path.write_bytes(through(b"", "age-keygen"))
+    return through(b"", "age-keygen", "-y", path).decode().strip()
+
+
+def test_age_and_zstd_open_a_backup_for_each_recipient(place: Path, sender: Sender, tmp_path: Path) -> None:
+    keys = [tmp_path / f"key{number}" for number in range(3)]
+    first, second, third = map(a_key, keys)
+    (tmp_path / "team").write_text(f"# ann\n{third}\n")
+    options = "--encrypt-to", first, "--encrypt-to", second, "--recipients-file", str(tmp_path / "team")
+    sealed = run(place, "backup", "--compress", *options, "-").stdout_bytes
+    for key in keys:
+        assert through(through(sealed, "age", "-d", "-i", key), "zstd", "-d") == sender.data
+    assert through(run(place, "backup", "--compress", "-").stdout_bytes, "zstd", "-d") == sender.data
+    assert (
+        through(run(place, "backup", *options, "-").stdout_bytes, "age", "-d", "-i", keys[0]) == sender.data
+    )
+
+
+def test_what_zstd_and_age_have_made_is_verified_and_restored(tmp_path: Path, whole: bytes) -> None:
+    key = tmp_path / "key"
+    recipient, packed = a_key(key), through(whole, "zstd")
+    frames = through(whole[:1000], "zstd") + through(whole[1000:], "zstd")
+    forms = [packed, frames, through(whole, "pzstd", "-c"), through(whole, "age", "-a", "-r", recipient)]
+    for form in (*forms, both := through(packed, "age", "-r", recipient)):
+        result = run(tmp_path, "backup", "--verify", "--identity", str(key), "-", stdin=form)
+        assert result.exit_code == 0, result.output
+    assert run(tmp_path / "node", "restore", "--identity", str(key), "-", stdin=both).exit_code == 0
+    assert identity.read(tmp_path / "node") is not None
+
+
+@pytest.mark.parametrize("then", [None, errors.NoQuorum("nobody answers")])
+def test_a_failed_backup_is_cut_off_for_zstd_and_age_too(
+    place: Path, sender: Sender, tmp_path: Path, then: Exception | None
+) -> None:
+    sender.data, sender.then, key = sender.data[:-10], then, tmp_path / "key"
+    for options, judge in (
+        (["--compress"], ["zstd", "-t"]),
+        (["--encrypt-to", a_key(key)], ["age", "-d", "-i", key]),
+    ):
+        result = run(place, "backup", *options, "-")
+        assert (result.exit_code, len(result.stdout_bytes) > 100_000) == (REFUSED, True)
+        with pytest.raises(subprocess.CalledProcessError):
+            through(result.stdout_bytes, *judge)
+
+
+def test_a_recipient_that_is_missing_or_wrong_writes_nothing(
+    place: Path, sender: Sender, tmp_path: Path
+) -> None:
+    recipient = a_key(key := tmp_path / "key")
+    for option, value, cause in (
+        ("--encrypt-to", "", "there is no recipient"),
+        ("--encrypt-to", recipient[:-1], "a damaged recipient"),
+        ("--recipients-file", os.devnull, "there is no recipient"),
+        ("--recipients-file", str(key), "a secret key where a recipient belongs"),
+    ):
+        result = run(place, "backup", option, value, "-")
+        assert (result.exit_code, result.stdout_bytes) == (REFUSED, b"")
+        assert cause in result.stderr
+        assert "AGE-SECRET" not in result.stderr
+    assert run(place, "backup", "--identity", str(key), "-").exit_code == USAGE
+
+
+def test_a_terminal_gets_no_backup(place: Path, sender: Sender) -> None:
+    sender.data = b""  # nobody reads the terminal
+    master, slave = os.openpty()
+    with open(master, "rb"), open(slave, "rb"):
+        assert run(place, "backup", os.ttyname(slave)).exit_code == USAGE
+
+
+def test_a_wrong_key_or_a_damaged_layer_is_named_and_leaves_nothing(tmp_path: Path, whole: bytes) -> None:
+    key, other, packed = tmp_path / "key", tmp_path / "other", through(whole, "zstd")
+    sealed, _ = through(packed, "age", "-r", a_key(key)), a_key(other)
+    for data, keys, cause in (
+        (sealed, [], "encrypted with age; name the file of its key with --identity"),
+        (sealed, [other], "encrypted for none of these identities; use the key"),
+        (sealed[:-1], [other, key], "the encrypted file is cut off or damaged"),
+        (sealed[:100], [key], "the encrypted file is cut off or damaged"),
+        (packed[:-1], [], "the compressed file is cut off; this backup cannot be used"),
+        (packed[:-4] + b"????", [], "the compressed file is damaged"),
+        (through(whole, "zstd", "--long=28"), [], "zstd -dc --long=31"),
+        (through(whole[:-1], "zstd"), [], "the file is cut off"),
+    ):
+        options = [f"--identity={each}" for each in keys]
+        for words in (["--state-dir", str(tmp_path / "a/b")], ["--path=files", f"--to={tmp_path}/a/b"]):
+            result = run(tmp_path, "restore", "-", *options, *words, stdin=data)
+            assert (result.exit_code, cause in result.stderr) == (REFUSED, True), result.output
+            assert sorted(os.listdir(tmp_path)) == ["key", "other"]
 
 
 # --- restore ---

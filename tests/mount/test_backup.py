@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import subprocess
 import threading
 from pathlib import Path
 
@@ -23,7 +24,8 @@ def tree(root: Path) -> dict[str, tuple[object, ...]]:
                 content = hashlib.sha256(path.read_bytes()).digest()
             keys = [] if path.is_symlink() else os.listxattr(path)
             attributes = {key: os.getxattr(path, key) for key in keys}
-            what = status.st_mode, status.st_nlink, status.st_size, status.st_mtime_ns
+            size = 0 if path.is_dir() and not path.is_symlink() else status.st_size
+            what = status.st_mode, status.st_nlink, size, status.st_mtime_ns, status.st_uid, status.st_gid
             found[str(path.relative_to(root))] = (*what, content, attributes)
     return found
 
@@ -42,6 +44,42 @@ def fill(files: Path) -> None:
     (files / "symbolic").symlink_to("deep/er")
     os.setxattr(files / "deep/small1", "user.note", b"kept")
     os.mkfifo(files / "pipe")
+    os.chown(files / "deep/small2", 1000, 1001)
+    os.chmod(files / "deep/small2", 0o4750)
+    with open(files / "deep/er/large0", "r+b") as patched:  # leaves extents that begin within a chunk
+        patched.seek(70_000)
+        patched.write(b"patch")
+    (files / "deep/er").chmod(0o550)
+
+
+def git(directory: Path, *words: object) -> bytes:
+    command = ["git", "-C", directory, "-c", "user.name=a", "-c", "user.email=a@example.net", *words]
+    return subprocess.run([str(word) for word in command], check=True, capture_output=True).stdout
+
+
+def push_a_repository(mount: Mount, work: Path) -> None:
+    """Gives team/demo a pack of several chunks, one within its row, and a loose object that a tag names."""
+    mount.aspen("forge", "create", "team/demo")
+    bare = mount.mountpoint / "forge/team/demo.git"
+    git(work.parent, "init", "-b", "trunk", work)
+    for name, size in (("large", 2_500_000), ("small", 10)):
+        (work / name).write_bytes(os.urandom(size))
+        git(work, "add", name)
+        git(work, "commit", "-m", name)
+        git(work, "push", bare, "trunk")
+    git(bare, "tag", "-a", "-m", "first", "v1", "trunk")
+
+
+def check_single_paths(mount: Mount, backup: Path, out: Path, files: dict[str, tuple[object, ...]]) -> None:
+    for path in ("files", "kv/app", "forge/team/demo"):
+        mount.aspen("restore", str(backup), "--path", path, "--to", str(out))
+    assert {name: what for name, what in tree(out / "files").items() if "load" not in name} == files
+    assert (out / "files/sparse").stat().st_blocks < 100
+    assert (out / "app/db").read_bytes() == b"two"
+    git(out / "demo.git", "fsck", "--strict")
+    git(out, "clone", "demo.git")
+    assert git(out / "demo", "describe") == b"v1\n"
+    assert (out / "demo/large").read_bytes() == (out.parent / "work/large").read_bytes()
 
 
 def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, tmp_path: Path) -> None:
@@ -49,6 +87,7 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     fill(files)
     own_mount.aspen("kv", "put", "app/db", "one")
     own_mount.aspen("kv", "put", "app/db", "two")
+    push_a_repository(own_mount, tmp_path / "work")
     wanted = tree(files)
     stop = threading.Event()
 
@@ -72,6 +111,7 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     own_mount.aspen("backup", "--verify", str(target))
     own_mount.assert_healthy()
     own_mount.stop()
+    check_single_paths(own_mount, target, tmp_path / "out", wanted)
 
     other = Mount()
     try:
