@@ -996,3 +996,27 @@ def test_random_calls_harm_nothing(world: World, seed: int) -> None:
     assert "Lost" not in verdicts or tree not in STORED, world.node.new_log()
     assert world.state("ro") == read_only
     world.node.aspen("check")
+
+
+def test_an_export_neither_replaces_nor_deletes_a_policy_that_somebody_wrote(world: World) -> None:
+    name, paths = f"{world.name}-own", world.path("files")
+    place, theirs = f"sys/policies/acl/export-{name}", 'path "secret/*" { capabilities = ["deny"] }\n'
+
+    def ask(operation: str) -> Any:
+        return world.server.call("secrets.request", operation=operation, path=place, data={})
+
+    world.server.write(place, policy=theirs)
+    with pytest.raises(errors.AlreadyExists, match=f"the policy export-{name}"):
+        world.export(name, paths)
+    assert ask("read")["data"]["policy"] == theirs
+    ask("delete")
+    world.export(name, paths)
+    world.server.call("export.delete", name=name)
+    with pytest.raises(errors.NotFound):
+        ask("read")
+    world.export(name, paths)
+    world.server.write(place, policy=(edited := ask("read")["data"]["policy"] + theirs))
+    with pytest.raises(errors.AlreadyExists):
+        world.export(name, f"{paths}:ro", replace=True)
+    world.server.call("export.delete", name=name)
+    assert ask("read")["data"]["policy"] == edited

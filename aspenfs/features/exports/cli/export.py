@@ -148,7 +148,10 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def delete(settings: GlobalOptions, name: str, as_json: bool) -> None:
-    """Delete an export, and revoke its clients. Its files, keys and secrets stay."""
+    """Delete an export, and revoke its clients. Its files, keys and secrets stay.
+
+    So does its policy export-NAME, if somebody has edited it.
+    """
     with failures(), settings.client() as control:
         revoked = control.call("export.delete", name=name).result
     if as_json:

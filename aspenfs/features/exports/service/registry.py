@@ -4,9 +4,12 @@
     client/NAME    msgpack [name of the export, accessor of the token]
 
 A token is admitted to an export if its policies allow `read` on `exports/NAME`. Each export has a policy
-`export-NAME` that allows that, and the export's secrets. So a token from any auth method can get it.
+`export-NAME` that allows that, and the export's secrets. So a token from any auth method can get it. The
+policy's first line has a checksum of the rest: one that somebody wrote or edited is never replaced or
+deleted.
 """
 
+import hashlib
 import json
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -97,7 +100,10 @@ class Registry:
         return [stored.export for stored in found if stored is not None]
 
     async def put(self, export: Export, former: StoredExport | None, by: CallerCredentials) -> None:
-        """Stores an export and its policy. Raises Conflict if it is no longer `former`."""
+        """Stores an export and its policy. Raises Conflict if it is no longer `former`, and AlreadyExists if
+        somebody else's policy is in the way.
+        """
+        await self.check_policy(export.name)
         rules = [_rule(_admission_path(export.name), ("read",))]
         for path in export.paths:
             if path.tree == SECRETS:
@@ -105,7 +111,20 @@ class Registry:
         key = former.key if former is not None else self._secrets.entropy.random_bytes(_KEY_BYTES)
         row, storage = _EXPORTS + export.name, await self._storage()
         await storage.commit({row: msgpack.packb((export, key))}, {row: former.revision if former else 0})
-        await self._secrets.request(by, _UPDATE, _policy_path(export.name), {"policy": "".join(rules)})
+        text = _marked(export.name, "".join(rules))
+        await self._secrets.request(by, _UPDATE, _policy_path(export.name), {"policy": text})
+
+    async def check_policy(self, export: str) -> None:
+        """Raises AlreadyExists if the name of an export's policy is taken by one that somebody wrote."""
+        if await self._has_foreign_policy(export):
+            raise errors.AlreadyExists(
+                f"the policy export-{export} was written or edited by hand, and this would replace it: "
+                f"choose another name, or save its rules and run `aspen secrets policy rm export-{export}`"
+            )
+
+    async def _has_foreign_policy(self, export: str) -> bool:
+        text = await (await self._opened()).policies.text(f"export-{export}")
+        return text is not None and text != _marked(export, text.partition("\n")[2])
 
     async def _secret_rules(self, path: ExportPath) -> list[str]:
         text = b"/".join(path.names).decode(errors="replace")
@@ -133,7 +152,8 @@ class Registry:
         clients = [client for client, (export, _) in (await self._clients()).items() if export == name]
         for client in clients:
             await self.revoke(client, by)
-        await self._secrets.request(by, SecretsOperation.DELETE, _policy_path(name), {})
+        if not await self._has_foreign_policy(name):
+            await self._secrets.request(by, SecretsOperation.DELETE, _policy_path(name), {})
         await (await self._storage()).commit({_EXPORTS + name: None})
         return clients
 
@@ -250,6 +270,11 @@ def _admission_path(export: str) -> str:
 
 def _policy_path(export: str) -> str:
     return f"sys/policies/acl/export-{export}"
+
+
+def _marked(export: str, rules: str) -> str:
+    checksum = hashlib.sha256(rules.encode()).hexdigest()[:16]
+    return f"# Made by `aspen export create {export}`. Checksum: {checksum}\n{rules}"
 
 
 def _rule(path: str, capabilities: tuple[str, ...]) -> str:

@@ -74,6 +74,7 @@ class ExportControl:
             return {"export": export.described()}
         client, _, _ = _client_settings(call)
         await self._registry.check_unused(client)
+        await self._registry.check_policy(name)
         began = await self._server.port.listen()  # first, since the port may be taken
         export = Export(name, paths, *(user or owner))
         await self._registry.put(export, None, _by(call))
