@@ -16,7 +16,7 @@ from heapq import heappop, heappush
 from itertools import islice
 
 from aspenfs import errors
-from aspenfs.kv import commands, history, journal, keys, leases, levels
+from aspenfs.kv import commands, history, journal, keys, leases, levels, snapshots
 from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.history_size import HISTORY_BYTES_MAX, HistorySize
@@ -24,8 +24,8 @@ from aspenfs.kv.leases import Lease
 from aspenfs.kv.log_clock import LogClock
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.speculative import writers
-from aspenfs.kv.state import Effect, Outcome, State
-from aspenfs.kv.types import Batch, Compare, Event, Operation, Record
+from aspenfs.kv.state import Effect, Outcome, State, first
+from aspenfs.kv.types import Batch, Compare, Event, Operation, Record, prefix_end
 from aspenfs.kv.watch import Signal, Watcher, WatchHub
 from aspenfs.limits import LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
@@ -77,6 +77,7 @@ class Engine:
         self.level_changed: list[Callable[[], object]] = []
         self._reload_caches()
         self.observe(self._note_journal, (journal.KEYSPACE,))
+        self.observe(self._note_snapshots, (snapshots.KEYSPACE,))
 
     # --- commands ---
     def txn_command(
@@ -171,6 +172,9 @@ class Engine:
         """
         index = self._last + 1
         outcome = evaluate(self.overlay, index, command)
+        if self._may_keep and self.level >= snapshots.LEVEL:
+            revisions = self._snapshots or snapshots.revisions_in(self.overlay)
+            outcome = snapshots.extended(self.overlay, index, outcome, revisions)
         if self.may_journal and self.level >= journal.LEVEL:
             outcome = journal.recorded(self.overlay, index, command, outcome)
         return index, outcome
@@ -282,12 +286,21 @@ class Engine:
         self._expiry_ns = 0  # no lease ends before; 0 = unknown
         self._note_level()
         self._note_journal()
+        self._note_snapshots()
 
     def _note_journal(self, *_: object) -> None:
         """Caches whether the journal runs, so that evaluation reads no row for it while it does not."""
         self.may_journal = True
         with suppress(errors.Corrupt):  # then evaluation reads the row and reports the damage
             self.may_journal = self.overlay.get(journal.HEAD) is not None
+
+    def _note_snapshots(self, *_: object) -> None:
+        """Caches the snapshots' revisions, and whether there is any snapshot or unfinished deletion."""
+        self._snapshots, self._may_keep = list[int](), True
+        with suppress(errors.Corrupt):  # then evaluation reads the rows and reports the damage
+            self._snapshots = snapshots.revisions_in(self.overlay)
+            deleted = first(self.overlay, snapshots.DELETED, prefix_end(snapshots.DELETED))
+            self._may_keep = bool(self._snapshots or deleted)
 
     def _note(self, effects: Sequence[Effect]) -> None:
         """Updates the caches from effects on internal keys, which follow the effects that have events."""

@@ -27,6 +27,7 @@ CLUSTER_ACL: Final = 4  # the mount option `acl` is recorded, and every later mo
 HOOK_SETTINGS: Final = 4  # hooks with headers, proxies, several keys, jitter, and other new settings
 KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
 POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
+SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
 
 KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
 
@@ -34,7 +35,7 @@ KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
 MISSING: Final[Mapping[int, str]] = {
     SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
-    SAFE_PASSES: "sys/rotate is refused while the secrets are being sealed with the previous key",
+    SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
 }
 
 

@@ -27,7 +27,7 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, LAST_NODE, NODE_ID_BY
 from aspenfs.cluster.state.pages import DamagedPage, PageGap, PageWalker, RawPages
 from aspenfs.cluster.state.read_view import CONFIGURATION, SEALS_FROM, TERM
 from aspenfs.errors import Corrupt
-from aspenfs.kv import keys, levels, records
+from aspenfs.kv import keys, levels, records, snapshots
 
 _ROOT, _NODES, _META = "root", "nodes", "meta"
 _NEEDED: Final = frozenset((APPLIED_KEY, TERM.encode(), CONFIGURATION.encode()))
@@ -218,8 +218,9 @@ class _Collector:
                 if key not in self._values and key not in self._lost and self._is_in_gap(key):
                     version = (_revision(key, value), revision, value)
                     newest[key] = max(version, newest.get(key, version))
-        # A row of the store's own may be written long after the revision that it carries.
-        ordered = sorted(key for key in newest if _tree_of(key) == _ROOT and key >= keys.USER_START)
+        # A row of the store's own, or of a snapshot, may be written long after the revision that it carries.
+        own = (key for key in newest if key < keys.USER_START or key.startswith(snapshots.KEPT))
+        ordered = sorted(key for key in newest.keys() - own if _tree_of(key) == _ROOT)
         for revision, values in dated:
             if _tree_of(min(values)) == _ROOT:
                 for key in ordered[bisect_left(ordered, min(values)) : bisect_right(ordered, max(values))]:
