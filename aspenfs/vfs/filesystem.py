@@ -18,7 +18,7 @@ from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.fronts import Front
-from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
+from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.ledger import Ledger
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.lost import LostFile
@@ -150,6 +150,9 @@ class FileSystem:
             else:
                 attr = await tree.lookup_by(ino, name, caller)
         except errors.NotFound:
+            if name == SNAPSHOTS_NAME and parent == ROOT_INODE and tree is not self.inodes.root_tree:
+                with suppress(errors.NotFound):
+                    return self._entry(*await self.inodes.snapshots_of_subtree())
             if self.coherence.timeouts(tree).negative_timeout_s:
                 self.coherence.absent(parent, name)
             if caller is not None and self.paths.covers(tree):
@@ -164,7 +167,7 @@ class FileSystem:
             inode, _, attr = self._entry(below, self.inodes.root_tree.attr._replace(ino=below.root))
             return inode, UNCACHED, attr
         inode, timeouts, attr = self._entry(tree, attr)
-        if self.paths.covers(tree) and attr.ino != tree.root:
+        if self.paths.covers(tree) and self.inodes.locate(parent)[0] is tree:
             thread = caller.pid if caller else None
             timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
         return inode, timeouts, attr
@@ -495,12 +498,10 @@ class FileSystem:
     async def copy(
         self, fh: int, offset: int, target: int, target_offset: int, length: int, unprivileged: bool
     ) -> int:
-        """Implements copy_file_range(2) between two open files. Raises NotSupported across trees; the kernel
-        then reads and writes instead.
+        """Implements copy_file_range(2) between two open files. After NotSupported the kernel reads and
+        writes instead.
         """
         source, destination = self._handle(fh), self._handle(target)
-        if source.tree is not destination.tree:
-            raise errors.NotSupported("a copy between trees is read and written")
         try:
             return await source.target.copy(offset, destination.target, target_offset, length, unprivileged)
         finally:

@@ -26,6 +26,7 @@ from aspenfs.vfs.tree import Attr, Invalidation, OpenFile, Tree, Usage
 ROOT_INODE: Final = 1
 INO_BITS: Final = 48
 INO_MASK: Final = (1 << INO_BITS) - 1
+SNAPSHOTS_NAME: Final = b".snapshots"  # of the tree that is at the top of every mount, and is never listed
 KNOWN_KEPT: Final = 1 << 16  # inodes for which the table's memory is kept, whatever the kernel forgets
 _RESERVED_INOS: Final = 1024  # by one record of the ledger
 
@@ -43,13 +44,17 @@ class RootTree(Tree):
 
     def add(self, tree: Tree) -> None:
         self.trees[tree.name.encode()] = tree
-        self.attr = self.attr._replace(nlink=self.attr.nlink + 1, size=self.attr.size + 1)
+        count = len(self._listed())
+        self.attr = self.attr._replace(nlink=2 + count, size=count)
+
+    def _listed(self) -> list[bytes]:
+        return [name for name in self.trees if name != SNAPSHOTS_NAME]
 
     async def getattr(self, ino: int) -> Attr:
         return self.attr
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        return list(self.trees), None
+        return self._listed(), None
 
     def listing_version(self, ino: int) -> int | None:
         return 0
@@ -180,9 +185,13 @@ class MountInodes:
         """Makes the directory at `path`, relative to the whole mount's root, the root. Raises NotFound or
         NotADirectory. A successor keeps the directory that is mounted, whatever its path is by now.
         """
-        if self.root_number != ROOT_INODE:
-            return
         parts = [part for part in path.split(b"/") if part]
+        if self.root_number == ROOT_INODE:
+            await self._walk_to_root(path, parts)
+        for tree in self.trees:
+            tree.show_subtree(parts)
+
+    async def _walk_to_root(self, path: bytes, parts: Sequence[bytes]) -> None:
         tree, ino = self.root
         shown = path.decode(errors="replace")
         for part in parts:
@@ -207,8 +216,14 @@ class MountInodes:
             below = self.root_tree.trees.get(name)
             if below is None:
                 raise errors.NotFound(name)
-            return below, await below.getattr(below.root)
+            return below, await below.top_of(ino)
         return tree, await tree.lookup(ino, name)
+
+    async def snapshots_of_subtree(self) -> tuple[Tree, Attr]:
+        """Returns the directory of snapshots for a mount of a subtree. Raises NotFound if it has none."""
+        if (tree := self.root_tree.trees.get(SNAPSHOTS_NAME)) is None:
+            raise errors.NotFound(SNAPSHOTS_NAME)
+        return tree, await tree.top_of(self.root[1])
 
     def locate(self, inode: int) -> tuple[Tree, int]:
         """Returns the tree of a kernel inode number, and the inode's number within that tree."""

@@ -213,7 +213,7 @@ class OpenFile:
     async def copy(
         self, offset: int, target: "OpenFile", target_offset: int, length: int, unprivileged: bool
     ) -> int:
-        """Implements copy_file_range(2) to a file of the same tree, possibly this one. Returns the bytes
+        """Implements copy_file_range(2) to a file of any tree, possibly to this one. Returns the bytes
         copied, which may be fewer than `length`. If it raises NotSupported, the kernel reads and writes
         instead.
         """
@@ -340,6 +340,15 @@ class Tree:
 
     async def getattr(self, ino: int) -> Attr:
         raise errors.NotFound(ino)
+
+    def show_subtree(self, subtree: Sequence[bytes]) -> None:
+        """Called before any request if the mount has only the directory at this path, of any tree."""
+
+    async def top_of(self, ino: int) -> Attr:
+        """Returns the directory that this tree's name leads to in the mount's root, which is the inode `ino`
+        of its own tree. In a mount of a subtree only the tree of snapshots has such a name.
+        """
+        return await self.getattr(self.root)
 
     def birth_time_ns(self, ino: int) -> int:
         """Returns an inode's creation time, or 0 if unknown. Called after `getattr`."""

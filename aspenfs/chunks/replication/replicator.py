@@ -132,6 +132,7 @@ class ChunkReplicator:
         self._peers, self._sync = peers, sync
         self.objects: RemoteTier | None = None
         self.get, self.has, self.delete = chunk_store.get, chunk_store.has, chunk_store.delete
+        self.length = chunk_store.length
 
     # --- for `RefcountedChunks` ---
 

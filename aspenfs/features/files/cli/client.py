@@ -44,16 +44,21 @@ def for_json(item: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _in_cluster(client: ControlClient, given: str) -> str:
-    """Translates a path that a user typed to one that begins with `files`. It need not exist. Its last
-    component is not followed, because a symbolic link can be in the trash too.
+    if not _IN_CLUSTER.match(path := path_in_cluster(client, given, _IN_CLUSTER)):
+        raise Failure(f"{given!r} is not in files/", advice=PATHS_HELP, name="InvalidArgument")
+    return path
+
+
+def path_in_cluster(client: ControlClient, given: str, trees: re.Pattern[str]) -> str:
+    """Translates a path that a user typed to one that begins with its tree, unless `trees` matches it.
+    Returns "" for one outside the mount. It need not exist. Its last component is not followed, because a
+    symbolic link can be restored too.
     """
     path = given and os.path.normpath(given)  # an unset shell variable must not mean the working directory
-    if given and not _IN_CLUSTER.match(given):
+    if given and not trees.match(given):
         status = client.call("status").result
         above, name = os.path.split(os.path.abspath(given))
         below = os.path.relpath(os.path.join(os.path.realpath(above), name), status["mountpoint"])
         is_outside = below.split("/")[0] == ".."
         path = "" if is_outside else os.path.normpath(os.path.join(status["subtree"], below)).lstrip("/")
-    if not _IN_CLUSTER.match(path):
-        raise Failure(f"{given!r} is not in files/", advice=PATHS_HELP, name="InvalidArgument")
     return path

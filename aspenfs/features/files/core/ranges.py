@@ -126,14 +126,25 @@ class FileRanges:
 
     # --- copies ---
 
-    async def copy(self, source: int, start: int, ino: int, at: int, length: int, fence: Fence = None) -> int:
+    async def copy(
+        self,
+        source: int,
+        start: int,
+        ino: int,
+        at: int,
+        length: int,
+        fence: Fence = None,
+        origin: FileContent | None = None,
+    ) -> int:
         """Copies up to `length` bytes from offset `start` of `source` to offset `at` of `ino`, and returns
-        the number copied. Within one file the ranges must not overlap.
+        the number copied. Within one file the ranges must not overlap. `origin` has the source if that is in
+        a snapshot.
 
         The copy is short at the end of the source, beyond COPY_BYTES_MAX, or if a step after the first fails.
         The first step may raise Stale, TooLarge or NoSpace.
         """
-        end = min(start + min(length, COPY_BYTES_MAX), self.volume.opened(source).size)
+        origin = origin or self.content
+        end = min(start + min(length, COPY_BYTES_MAX), origin.volume.opened(source).size)
         if start >= end:
             return 0
         if at + end - start > FILE_BYTES_MAX:
@@ -141,7 +152,9 @@ class FileRanges:
         done = start
         while done < end:
             try:
-                done = await self._copy_some(source, done, end, ino, at - start, fence)
+                done = await self._copy_some(
+                    _runs(origin, source, done, end), done, end, ino, at - start, fence
+                )
             except errors.AspenError:
                 if done == start:
                     raise
@@ -149,15 +162,17 @@ class FileRanges:
             await self.volume.yield_to_loop()
         return done - start
 
-    async def _copy_some(self, source: int, start: int, end: int, ino: int, shift: int, fence: Fence) -> int:
-        """Copies the first part of [start, end) to the offsets `shift` bytes further on in `ino`. Returns the
-        source offset reached.
+    async def _copy_some(
+        self, runs: Iterator[Extent], start: int, end: int, ino: int, shift: int, fence: Fence
+    ) -> int:
+        """Copies the first part of [start, end), whose extents are `runs`, to the offsets `shift` bytes
+        further on in `ino`. Returns the source offset reached.
         """
         pieces: list[WritePiece] = []
         reached = stop = start
         inline_bytes = 0
         try:
-            for extent in self._runs(source, start, end):
+            for extent in runs:
                 stop = extent.offset
                 if reached < stop and self._has_data(ino, reached + shift, stop + shift):
                     break
@@ -178,31 +193,6 @@ class FileRanges:
             await self.clear(ino, reached + shift, stop + shift, fence, extends=True)
         return stop
 
-    def _runs(self, ino: int, start: int, end: int) -> Iterator[Extent]:
-        """Yields the extents in [start, end), clipped to that range. Adjacent inline extents are merged, up
-        to CHUNK_BYTES_MAX.
-        """
-        some: list[bytes] = []
-        begin = reached = start
-        for extent in self.content.extents(ino, start, end):
-            found = slice_extent(extent, max(start, extent.offset), min(end, extent.offset + extent.length))
-            if some and (
-                found.data is None
-                or found.offset != reached
-                or found.offset + found.length - begin > CHUNK_BYTES_MAX
-            ):
-                yield Extent(begin, reached - begin, b"".join(some), 0, b"")
-                some = []
-            if found.data is None:
-                yield found
-                continue
-            if not some:
-                begin = found.offset
-            some.append(found.data)
-            reached = found.offset + found.length
-        if some:
-            yield Extent(begin, reached - begin, b"".join(some), 0, b"")
-
     def _has_data(self, ino: int, start: int, end: int) -> bool:
         return bool(self.content.overlapping(ino, start, end, 1))
 
@@ -211,6 +201,32 @@ class FileRanges:
         if extent.data is None:
             return self.writer.shared(now, at, extent.digest, extent.start, extent.length)
         return self.writer.piece(now, at, extent.data)
+
+
+def _runs(content: FileContent, ino: int, start: int, end: int) -> Iterator[Extent]:
+    """Yields the extents in [start, end), clipped to that range. Adjacent inline extents are merged, up
+    to CHUNK_BYTES_MAX.
+    """
+    some: list[bytes] = []
+    begin = reached = start
+    for extent in content.extents(ino, start, end):
+        found = slice_extent(extent, max(start, extent.offset), min(end, extent.offset + extent.length))
+        if some and (
+            found.data is None
+            or found.offset != reached
+            or found.offset + found.length - begin > CHUNK_BYTES_MAX
+        ):
+            yield Extent(begin, reached - begin, b"".join(some), 0, b"")
+            some = []
+        if found.data is None:
+            yield found
+            continue
+        if not some:
+            begin = found.offset
+        some.append(found.data)
+        reached = found.offset + found.length
+    if some:
+        yield Extent(begin, reached - begin, b"".join(some), 0, b"")
 
 
 def _floor(offset: int) -> int:

@@ -67,7 +67,7 @@ class Volume:
         self.table = table
         # The inodes with a change that has returned and may not be committed yet.
         self.uncommitted: dict[int, None] = table("files.uncommitted")
-        self.store, self.chunks = store, chunks
+        self.store, self.chunks, self._clock = store, chunks, clock
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
         self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop
         self._next_id = self._last_id = 0
@@ -79,6 +79,12 @@ class Volume:
         self.delegations = Delegations(self, peers, nowsync=nowsync)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
         self.quota_accounting = QuotaAccounting(store, clock.monotonic_ns, sleep)
+
+    def reading(self, store: Store) -> "Volume":
+        """Returns a volume that reads its rows from another store, such as a snapshot, and has the same
+        chunks.
+        """
+        return Volume(store, self.chunks, self._clock, yield_to_loop=self.yield_to_loop)
 
     async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
         """Makes the root directory if there is none."""

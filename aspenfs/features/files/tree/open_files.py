@@ -332,10 +332,16 @@ class OpenInode(ErrorReportingFile):
         if not isinstance(target, OpenInode):
             return await super().copy(offset, target, target_offset, length, unprivileged)
         files, ino = self.files, self.ino
-        fence = await target.before_change(unprivileged)
         files.stats.record_read(ino, files.volume.opened(ino))
-        copied = await files.ranges.copy(ino, offset, target.ino, target_offset, length, fence)
-        await target.after_change()
+        return await target.copy_from(files.content, ino, offset, target_offset, length, unprivileged)
+
+    async def copy_from(
+        self, origin: FileContent, source: int, start: int, offset: int, length: int, unprivileged: bool
+    ) -> int:
+        """Copies a range of the inode `source` of `origin` to `offset` in this file, sharing its chunks."""
+        fence = await self.before_change(unprivileged)
+        copied = await self.files.ranges.copy(source, start, self.ino, offset, length, fence, origin)
+        await self.after_change()
         return copied
 
     async def before_change(self, unprivileged: bool) -> Fence:

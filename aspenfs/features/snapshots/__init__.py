@@ -1,0 +1,1 @@
+"""Snapshots: files, keys and repositories as they were at one revision (docs/snapshots.md)."""

@@ -1,0 +1,295 @@
+"""`aspen snapshot`: taking, listing, comparing, restoring and deleting snapshots, and their schedule."""
+
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import click
+from click.shell_completion import CompletionItem
+
+from aspenfs.console.options import COMPLETIONS_MAX, GlobalOptions, completion_client, json_option
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    EXIT_REFUSED,
+    Failure,
+    escape_bytes,
+    failures,
+    format_size,
+    local_time,
+    print_json,
+)
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.table import print_table
+from aspenfs.errors import AspenError
+from aspenfs.features.files.cli.client import path_in_cluster
+from aspenfs.text import json_bytes
+
+_PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/, kv/ or forge/."
+_NAMES_HELP: Final = (
+    "In place of a name, @TIME is the latest snapshot at or before that time: @yesterday, @14:30."
+)
+_TREES: Final = re.compile("(files|kv|forge|secrets)(/|$)")
+_PATH: Final = click.Path(readable=False)
+_PROGRESS_S: Final = 5.0  # between two lines of progress, without a terminal
+_MARKS: Final = {"added": "+", "removed": "-", "modified": "M", "renamed": "R"}
+_SCHEDULES: Final = ("hourly=24,daily=7", "hourly=24,daily=7,weekly=4,monthly=12", "daily=7", "off")
+
+
+def _complete_name(ctx: click.Context, param: click.Parameter, typed: str) -> list[CompletionItem]:
+    try:
+        with completion_client(ctx) as client:
+            snapshots = client.call("snapshot.list").result["snapshots"]
+    except AspenError:
+        return []  # no daemon: nothing to offer, and no place to say why
+    found = [one for one in snapshots if one["name"].startswith(typed)][-COMPLETIONS_MAX:]
+    return [CompletionItem(one["name"], help=local_time(one["time_ns"])) for one in found]
+
+
+def _complete_schedule(ctx: click.Context, param: click.Parameter, typed: str) -> list[str]:
+    return [one for one in _SCHEDULES if one.startswith(typed)]
+
+
+def _request(
+    settings: GlobalOptions, method: str, receive: Callable[[Any], object] = lambda _: None, /, **params: Any
+) -> Any:
+    """Sends a request once, and passes its items to `receive`. It translates the paths `path` and `to`."""
+    for name, value in params.items():
+        if isinstance(value, str) and name not in ("path", "to"):
+            params[name] = _text(value)
+    with failures(), settings.client() as client:
+        for name in ("path", "to"):
+            if (given := params.get(name)) is not None:
+                if not _TREES.match(path := path_in_cluster(client, given, _TREES)):
+                    advice = _PATHS_HELP
+                    if path.startswith(".snapshots/"):
+                        advice = "Give the snapshot's name, and the path as it is outside of .snapshots."
+                    raise Failure(
+                        f"{given!r} is not in files/, kv/ or forge/", advice=advice, name="InvalidArgument"
+                    )
+                params[name] = os.fsencode(path)
+        return client.follow(f"snapshot.{method}", receive, **params)
+
+
+def _text(argument: str) -> str:
+    return os.fsencode(argument).decode(errors="replace")
+
+
+def _for_json(entry: Mapping[str, Any]) -> dict[str, Any]:
+    found = dict(entry)
+    for name in entry.keys() & {"path", "old_path"}:
+        found.update(json_bytes(name, entry[name]))
+    return found
+
+
+def _count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+@click.group(epilog="Each snapshot is also a read-only directory: ls MOUNTPOINT/.snapshots/")
+def snapshot() -> None:
+    """Files, keys and repositories as they were at one moment, on all hosts. No snapshot has secrets."""
+
+
+@snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot create before-upgrade\n\n{EXIT_CODES_HELP}")
+@click.argument("name", required=False)
+@json_option
+@click.pass_obj
+def create(settings: GlobalOptions, name: str | None, as_json: bool) -> None:
+    """Take a snapshot. Its name is the time in UTC unless you give one.
+
+    It has everything that was closed or synced on any host before. It takes no space until something changes.
+    """
+    result = _request(settings, "create", name=name)
+    if as_json:
+        print_json(result)
+    else:
+        click.echo(f"took the snapshot {result['name']}; it is in .snapshots/{result['name']} of each mount")
+
+
+@snapshot.command("list", epilog=EXIT_CODES_HELP)
+@click.option(
+    "--no-space", is_flag=True, help="Leave out the space, whose count takes longer the more has changed."
+)
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
+    """Show the snapshots, the oldest first, and the space that deleting each would free.
+
+    Data that several snapshots share counts for none of them, but is part of the total.
+    """
+    result = _request(settings, "list", space=not no_space)
+    if as_json:
+        print_json(result)
+        return
+    columns = 4 - no_space
+    rows = [
+        (one["name"], local_time(one["time_ns"]), one["period"] or "-", format_size(one.get("own_bytes", 0)))
+        for one in result["snapshots"]
+    ]
+    empty = "there are no snapshots: `aspen snapshot create` takes one, `aspen snapshot schedule` many"
+    print_table(
+        ("NAME", "TAKEN", "SCHEDULE", "FREES")[:columns], [row[:columns] for row in rows], empty=empty
+    )
+    if rows and not no_space:
+        click.echo(
+            f"{_count(len(rows), 'snapshot')}; deleting all would free {format_size(result['total_bytes'])}"
+        )
+
+
+@snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot delete before-upgrade\n\n{EXIT_CODES_HELP}")
+@click.argument("names", metavar="[NAME]...", nargs=-1, shell_complete=_complete_name)
+@click.option("--all", "everything", is_flag=True, help="All snapshots. A schedule goes on.")
+@json_option
+@click.pass_obj
+def delete(settings: GlobalOptions, names: tuple[str, ...], everything: bool, as_json: bool) -> None:
+    """Delete snapshots for good. It works on a full disk, and goes on if you interrupt it."""
+    if everything == bool(names):
+        raise click.UsageError("give the names of snapshots, or else --all")
+    result = _request(settings, "delete", names=list(map(_text, names)), all=everything)
+    if as_json:
+        print_json(result)
+    else:
+        click.echo(f"deleted {_count(len(result['deleted']), 'snapshot')}")
+
+
+@snapshot.command(
+    epilog=f"""\b
+Examples:
+  aspen snapshot diff @yesterday                     what has changed since then
+  aspen snapshot diff monday tuesday --path kv/app
+
+{_NAMES_HELP} {_PATHS_HELP}
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("name", shell_complete=_complete_name)
+@click.argument("later", required=False, shell_complete=_complete_name)
+@click.option("--path", type=_PATH, help="Only what is at and below this path.")
+@json_option
+@click.pass_obj
+def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None, as_json: bool) -> None:
+    """Show what has changed between a snapshot and a LATER one, or the present.
+
+    Each line has + for added, - for removed, M for modified or R for renamed, and a path.
+    """
+    changes: list[Any] = []
+
+    def receive(item: Any) -> None:
+        for entry in item["entries"]:
+            if as_json:
+                changes.append(_for_json(entry))
+            else:
+                paths = (escape_bytes(entry[one]) for one in ("old_path", "path") if one in entry)
+                click.echo(f"{_MARKS[entry['action']]} {' -> '.join(paths)}")
+
+    result = _request(settings, "diff", receive, name=name, later=later, path=path)
+    if as_json:
+        print_json({**result, "changes": changes})
+
+
+@snapshot.command(
+    epilog=f"""\b
+Examples:
+  aspen snapshot restore @yesterday kv/app                     what is missing
+  aspen snapshot restore monday files/notes --to files/notes.old
+  aspen snapshot restore monday files/notes --overwrite
+  aspen snapshot restore monday forge/demo/branches/main --overwrite
+  aspen snapshot restore monday files/site --overwrite --delete --dry-run
+
+{_NAMES_HELP} {_PATHS_HELP}
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("name", shell_complete=_complete_name)
+@click.argument("path", type=_PATH)
+@click.option("--to", type=_PATH, help="Restore it under this path, beside the present one.")
+@click.option("--overwrite", is_flag=True, help="Replace what differs from the snapshot.")
+@click.option("--delete", "deletes", is_flag=True, help="Remove what the snapshot does not have.")
+@click.option("--dry-run", is_flag=True, help="Name what would be done, and change nothing.")
+@click.option("-v", "--verbose", is_flag=True, help="Name each path that is changed.")
+@json_option
+@click.pass_obj
+def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: Any) -> None:
+    """Bring back PATH as the snapshot NAME has it, with owners, modes, times and attributes.
+
+    It creates what is missing. Without --overwrite it skips what differs, and the exit code is then 1. It can
+    be interrupted, and run again to finish. Keys with a lease are left alone.
+    """
+    entries: list[Any] = []
+    with ProgressReporter(quiet=as_json) as progress:
+
+        def receive(item: Any) -> None:
+            for entry in item["entries"]:
+                if as_json:
+                    entries.append(_for_json(entry))
+                elif "reason" in entry:
+                    click.echo(f"aspen: skipped {escape_bytes(entry['path'])}: {entry['reason']}", err=True)
+                else:
+                    click.echo(f"{entry['action']} {escape_bytes(entry['path'])}")
+            show(f"{_count(item['done'], 'path')}, {format_size(item['bytes'])}")
+
+        show = _progress_of(progress)
+        result = _request(settings, "restore", receive, delete=deletes, **params)
+    counts = result["counts"]
+    if as_json:
+        print_json({**result, "entries": entries, "dry_run": params["dry_run"]})
+    else:
+        words = {"leased": "left alone for their lease"}
+        done = ", ".join(
+            f"{count:,} {words.get(action, action)}" for action, count in counts.items() if count
+        )
+        click.echo(f"{'a dry run ' * params['dry_run']}from {result['snapshot']}: {done or 'nothing'}")
+        if counts["skipped"] and not params["overwrite"]:
+            click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
+    if counts["skipped"]:
+        sys.exit(EXIT_REFUSED)
+
+
+def _progress_of(progress: ProgressReporter) -> Callable[[str], None]:
+    """Returns a function that shows what is done: on the bar, or else on a line now and then."""
+    next_s = time.monotonic() + _PROGRESS_S
+
+    def show(done: str) -> None:
+        nonlocal next_s
+        if progress.bar is not None:
+            progress.say("restoring:", detail=done)
+        elif time.monotonic() >= next_s:
+            next_s = time.monotonic() + _PROGRESS_S
+            progress.say(f"restoring: {done}")
+
+    return show
+
+
+@snapshot.command(
+    epilog=f"""\b
+Examples:
+  aspen snapshot schedule hourly=24,daily=7
+  aspen snapshot schedule off
+
+The periods are minutely, hourly, daily, weekly, monthly and yearly. They begin by UTC.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("periods", metavar="[PERIOD=COUNT,...|off]", nargs=-1, shell_complete=_complete_schedule)
+@json_option
+@click.pass_obj
+def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -> None:
+    """Set or show the cluster's schedule: a snapshot in each PERIOD, of which the newest COUNT are kept.
+
+    The first ones are taken at once. It never deletes a snapshot that you have taken.
+    """
+    result = _request(settings, "schedule", schedule=" ".join(periods) if periods else None)
+    if as_json:
+        print_json(result)
+        return
+    rows = [
+        (one["period"], str(one["keep"]), str(one["snapshots"]), local_time(one["next_ns"]))
+        for one in result["periods"]
+    ]
+    empty = "there is no schedule: `aspen snapshot schedule hourly=24,daily=7` sets one"
+    print_table(("PERIOD", "KEEPS", "HAS", "NEXT"), rows, empty=empty)
+    if left := len(result["no_longer_expiring"]):
+        click.echo(f"no longer expiring: {_count(left, 'snapshot')} of periods that the schedule has lost")

@@ -1,0 +1,127 @@
+"""Lists, finds, takes and deletes snapshots. Each is one row (`kv/snapshots.py`).
+
+Row: v/n, name -> msgpack of its time in ns and the period of the schedule that has taken it, or "".
+"""
+
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.snapshots.core.times import parse_time_ns
+from aspenfs.kv.as_of import AsOf
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.snapshots import DELETED, LEVEL, NAMED, list_key
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    Record,
+    absent,
+    compare_create_revision,
+    delete,
+    exists,
+    merge,
+    prefix_end,
+    put,
+)
+from aspenfs.seams import Clock
+
+SNAPSHOTS_MAX: Final = 1_000  # each node reads all their rows when one comes or goes
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,127}")
+
+
+class Snapshot(NamedTuple):
+    revision: int
+    name: str
+    time_ns: int
+    period: str
+
+    def reader(self, store: Store, *, pauses: bool = False) -> AsOf:
+        return AsOf(store, self.name.encode(), self.revision, pauses=pauses)
+
+
+def unpack(key: bytes, row: Record) -> Snapshot:
+    time_ns, period, *_ = msgpack.unpackb(row.value)
+    return Snapshot(row.create_revision, key[len(NAMED) :].decode(), time_ns, period)
+
+
+class Catalog:
+    """The snapshots of a store. `settle` waits until every change that has returned on any node is
+    committed.
+    """
+
+    def __init__(self, store: Store, clock: Clock, settle: Callable[[], Awaitable[None]]) -> None:
+        self.store, self.clock, self.settle = store, clock, settle
+
+    def all(self) -> list[Snapshot]:
+        """Returns the snapshots, the oldest first."""
+        return sorted(unpack(key, row) for key, row in self.store.range(NAMED, prefix_end(NAMED)))
+
+    def find(self, name: str) -> Snapshot:
+        """Returns the snapshot of this name, or for `@TIME` the latest one at or before that time. Raises
+        NotFound.
+        """
+        if name.startswith("@"):
+            time_ns = parse_time_ns(name[1:], self.clock.time_ns())
+            if time_ns is None:
+                raise errors.NotFound(
+                    f"{name!r} is not a time like @yesterday, @14:30, '@2 hours ago' or '@2026-12-24 18:00'"
+                )
+            if earlier := [one for one in self.all() if one.time_ns <= time_ns]:
+                return earlier[-1]
+            raise errors.NotFound(f"no snapshot is as old as {name}: `aspen snapshot list` shows their times")
+        key = NAMED + name.encode(errors="replace")
+        if not _NAME.fullmatch(name) or (row := self.store.get(key)) is None:
+            raise errors.NotFound(f"there is no snapshot {name!r:.140}: `aspen snapshot list` shows them")
+        return unpack(key, row)
+
+    async def create(self, name: str | None = None) -> Snapshot:
+        """Takes a snapshot, named after the time by default. Raises AlreadyExists or UpgradeNeeded."""
+        if name is None:
+            name = f"{datetime.fromtimestamp(self.clock.time_ns() // 10**9, UTC):%Y-%m-%dT%H%M%SZ}"
+        if (taken := await self.take(name)) is None:
+            raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name")
+        return taken
+
+    async def take(
+        self, name: str, period: str = "", compares: Sequence[Compare] = (), also: Sequence[Operation] = ()
+    ) -> Snapshot | None:
+        """Takes a snapshot in one transaction with `also`, and waits for its commit. Returns None if the name
+        is in use or one of `compares` fails.
+        """
+        if not _NAME.fullmatch(name):
+            raise errors.InvalidArgument(
+                f"{name!r:.140} cannot be the name of a snapshot: use up to 128 letters, digits and "
+                ". _ : + -, and begin with a letter or digit"
+            )
+        await self.store.require_level(LEVEL)
+        await self.settle()
+        if len(self.all()) >= SNAPSHOTS_MAX:
+            raise errors.OutOfRange(f"there are {SNAPSHOTS_MAX:,} snapshots, which is the most: delete some")
+        key, time_ns = NAMED + name.encode(), self.clock.time_ns()
+        row = put(key, msgpack.packb((time_ns, period)))
+        result = await self.store.txn([absent(key), *compares], [row, *also])
+        await self.store.committed(result.revision)
+        return Snapshot(result.revision, name, time_ns, period) if result.succeeded else None
+
+    async def delete(self, snapshot: Snapshot) -> None:
+        """Deletes a snapshot at once, unless it is gone already. `drop_some` then frees its space."""
+        key, revision = NAMED + snapshot.name.encode(), snapshot.revision
+        await self.store.txn(
+            [compare_create_revision(key, EQUAL, revision)],
+            [delete(key), put(DELETED + pack_u64(revision), list_key(revision + 1))],
+        )
+
+    async def drop_some(self) -> bool:
+        """Drops some of the rows of deleted snapshots. Returns False if none are left. Any number of nodes
+        may call it at once.
+        """
+        for key, _ in self.store.range(DELETED, prefix_end(DELETED), limit=1):
+            await self.store.txn([exists(key)], [merge(key)])
+            return True
+        return False

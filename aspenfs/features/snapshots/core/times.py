@@ -1,0 +1,74 @@
+"""Parses the times of `@TIME`. They mean what they mean to date(1) with `-d`."""
+
+import re
+from datetime import UTC, datetime, time, timedelta, tzinfo
+from typing import Final
+
+from aspenfs.durations import parse_duration_s
+
+_UNITS: Final = {"second": "s", "sec": "s", "minute": "m", "min": "m", "hour": "h", "day": "d", "week": "w"}
+_MONTHS: Final = {"month": 1, "year": 12}
+_DAYS_AGO: Final = {"now": 0, "today": 0, "yesterday": 1}
+_WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_CLOCK: Final = re.compile(
+    r"(?:(?P<day>.+?)(?: at | |(?<=[0-9])t))??"
+    r"(?P<hour>[0-9]{1,2})(?::(?P<minute>[0-9]{2})(?::(?P<second>[0-9]{2}))?|(?= ?[ap]m))"
+    r" ?(?P<half>[ap]m)?(?P<utc> ?(?:utc|z))?"
+)
+_NS: Final = 10**9
+
+
+def parse_time_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | None:
+    """Returns the last nanosecond of the second that `text` names, or None if it names none.
+
+    It takes ISO 8601, `14:30`, `3pm`, `yesterday`, `friday 9:00`, `2 hours ago`, `90m` and seconds since the
+    epoch. A time without a zone is in `zone`, by default this host's. A weekday is the latest one before
+    today.
+    """
+    words = re.sub(r"[\s_]+|(?<=[a-z])[.-](?=\w)|(?<=[0-9])[.-](?=[a-z])", " ", text.lower()).strip()
+    try:
+        now = datetime.fromtimestamp(now_ns // _NS, UTC).astimezone(zone).replace(tzinfo=zone)
+        seconds = _seconds(words, now, now_ns // _NS) if words.isascii() and len(words) < 64 else None
+    except (ValueError, OverflowError, OSError):
+        return None
+    return None if seconds is None else (int(seconds) + 1) * _NS - 1
+
+
+def _seconds(words: str, now: datetime, now_s: int) -> float | None:
+    if re.fullmatch("[0-9]{9,11}", words):
+        return int(words)
+    if words in ("now", "today", "latest"):
+        return now_s + 86_400 * (words == "latest")  # the newest one even if its host's clock is ahead
+    if (age_s := _age_s(words, now)) is not None:
+        return now_s - age_s
+    if clock := _CLOCK.fullmatch(words):
+        hour, half = int(clock["hour"]), clock["half"]
+        if half and not 1 <= hour <= 12:
+            return None
+        hour = hour % 12 + 12 * (half == "pm") if half else hour
+        at = time(hour, int(clock["minute"] or 0), int(clock["second"] or 0))
+        day = _day(clock["day"] or "today", now)
+        return datetime.combine(day, at, UTC if clock["utc"] else now.tzinfo).timestamp()
+    return _day(words, now).timestamp()
+
+
+def _age_s(words: str, now: datetime) -> float | None:
+    """Returns the seconds of `2 hours ago`, `last week`, `-2h` or `2h`."""
+    words = re.sub(r"^(an?|last) ", "1 ", words.removesuffix(" ago").removeprefix("-"))
+    if (found := re.fullmatch(r"([0-9]+) ?(month|year)s?", words)) is not None:
+        year, month = divmod(now.year * 12 + now.month - 1 - int(found[1]) * _MONTHS[found[2]], 12)
+        then = now.replace(year=year, month=month + 1, day=1) + timedelta(days=now.day - 1)
+        return now.timestamp() - then.timestamp()
+    short = re.sub(f"({'|'.join(_UNITS)})s?", lambda unit: _UNITS[unit[1]], words).replace(" ", "")
+    return parse_duration_s(short) if short[-1:].isalpha() else None
+
+
+def _day(words: str, now: datetime) -> datetime:
+    """Returns the time of a word for a day, or of an ISO 8601 text. Raises ValueError."""
+    if words in _DAYS_AGO:
+        return now - timedelta(days=_DAYS_AGO[words])
+    if (weekday := words.removeprefix("last ")) in _WEEKDAYS:
+        days = (now.weekday() - _WEEKDAYS.index(weekday) - 1) % 7 + 1
+        return datetime.combine(now - timedelta(days=days), time(), now.tzinfo)
+    found = datetime.fromisoformat(words.upper().replace(" UTC", "Z").replace(" +", "+").replace(" -", "-"))
+    return found if found.tzinfo else found.replace(tzinfo=now.tzinfo)

@@ -1,0 +1,1 @@
+"""The control methods of snapshots, with diff and restore, and their background work."""

@@ -1,0 +1,174 @@
+"""Compares files/ between two revisions, by one pass over its names. It reads only changed inodes."""
+
+import stat
+from collections.abc import AsyncIterator
+from typing import NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.directory_paths import subdirectory_path
+from aspenfs.features.snapshots.service.job import (
+    ADDED,
+    MODIFIED,
+    REMOVED,
+    RENAMED,
+    Diff,
+    PagedRows,
+    Report,
+    paired,
+    rows_below,
+    shown,
+)
+from aspenfs.features.snapshots.tree.files import KIND, FilesReader
+from aspenfs.limits import CHUNK_BYTES_MAX
+
+
+class Entry(NamedTuple):
+    """A directory entry with its path. The inode 0 stands for an absent one."""
+
+    ino: int
+    is_directory: bool
+    path: bytes
+
+
+def entry_at(files: FilesReader, ino: int, path: bytes) -> Entry:
+    return Entry(ino, bool(ino) and stat.S_ISDIR(files.inode(ino).mode), path)
+
+
+def _entry(directory: Entry, name: bytes, value: bytes | None) -> Entry:
+    ino, kind = (0, 0) if value is None else layout.DIRENT.unpack(value)
+    is_directory = kind == layout.DIRECTORY
+    return Entry(
+        ino,
+        is_directory,
+        subdirectory_path(directory.path, name) if is_directory else directory.path + b"/" + name,
+    )
+
+
+async def paired_entries(
+    old: PagedRows, before: Entry, new: PagedRows, after: Entry, report: Report
+) -> AsyncIterator[tuple[bytes, Entry, Entry]]:
+    """Yields each name of two directories, with its entry in both."""
+    sides = (
+        rows_below(rows, layout.dirent_key(one.ino, b""), report)
+        for rows, one in ((old, before), (new, after))
+    )
+    async for name, one, other in paired(*sides):
+        yield name, _entry(before, name, one and one.value), _entry(after, name, other and other.value)
+
+
+async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, report: Report) -> bool:
+    """Whether two inodes have the same type, mode, owner and extended attributes; and unless they are
+    directories, the same content and time of modification.
+    """
+    one, other = old.inode(before), new.inode(after)
+    if (one.mode, one.uid, one.gid, one.rdev) != (other.mode, other.uid, other.gid, other.rdev):
+        return False
+    if old.xattrs(before, one) != new.xattrs(after, other):
+        return False
+    if stat.S_ISDIR(one.mode):
+        return True
+    if (one.size, one.mtime, old.target(before)) != (other.size, other.mtime, new.target(after)):
+        return False
+    offset = 0
+    while offset < one.size and stat.S_ISREG(one.mode) and (before, one.ctime) != (after, other.ctime):
+        end = offset + CHUNK_BYTES_MAX
+        extents = old.content.overlapping(before, offset, end), new.content.overlapping(after, offset, end)
+        if extents[0] != extents[1]:
+            arguments = offset, CHUNK_BYTES_MAX, one.size
+            if bytes(await old.read(before, *arguments)) != bytes(await new.read(after, *arguments)):
+                return False
+        elif not extents[0]:  # a hole in both
+            following = (
+                old.content.overlapping(before, end, one.size, 1),
+                new.content.overlapping(after, end, one.size, 1),
+            )
+            end = max(end, min((some[0].offset for some in following if some), default=one.size))
+        offset = end
+        await report.pause()
+    return True
+
+
+class FilesDiff:
+    """One comparison. An inode that has lost one name and gained another counts as renamed."""
+
+    def __init__(self, job: Diff, old: FilesReader, new: FilesReader) -> None:
+        self._job, self._report, self._old, self._new = job, job.report, old, new
+        self._directories: list[tuple[Entry, Entry]] = []  # still to compare
+        # By inode: the names that it has lost, and those that it has gained.
+        self._moved: tuple[dict[int, list[Entry]], dict[int, list[Entry]]] = {}, {}
+
+    async def run(self) -> None:
+        names, path = self._job.names, b"/".join((KIND, *self._job.names))
+        before, after = (entry_at(side, side.walk(names), path) for side in (self._old, self._new))
+        if not before.ino and not after.ino:
+            raise errors.NotFound(f"neither side has {shown(KIND, names)}")
+        await self._compare(before, after)
+        while self._directories or any(self._moved):
+            if self._directories:
+                await self._list(*self._directories.pop())
+                continue
+            side = 0 if self._moved[0] else 1  # its other name is outside the path, or is a hard link
+            for entry in self._moved[side].popitem()[1]:
+                await self._alone(side, entry)
+
+    def _has_changed(self, ino: int) -> bool:
+        return layout.inode_key(ino) in self._job.changed
+
+    async def _list(self, before: Entry, after: Entry) -> None:
+        job, mark = self._job, len(self._directories)
+        if before.ino == after.ino and not self._has_changed(before.ino):  # so it has the same names
+            async for name, row in rows_below(job.old, layout.dirent_key(before.ino, b""), self._report):
+                ino, kind = layout.DIRENT.unpack(row.value)
+                if kind == layout.DIRECTORY or self._has_changed(ino):
+                    await self._compare(_entry(before, name, row.value), _entry(after, name, row.value))
+        else:
+            async for _, one, other in paired_entries(job.old, before, job.new, after, self._report):
+                await self._compare(one, other)
+        self._directories[mark:] = reversed(self._directories[mark:])
+
+    async def _compare(self, before: Entry, after: Entry) -> None:
+        """Compares what one name has led to before and after."""
+        if before.ino == after.ino:
+            await self._pair(before, after)
+            return
+        entries = before, after
+        has_moved = _has_name(self._new, before.ino), _has_name(self._old, after.ino)
+        if before.ino and after.ino and not any(has_moved) and before.is_directory == after.is_directory:
+            await self._pair(before, after)
+            return
+        for side, entry in enumerate(entries):
+            if not has_moved[side]:
+                await self._alone(side, entry)
+            elif others := self._moved[1 - side].get(entry.ino):
+                source, target = (others.pop(), entry) if side else (entry, others.pop())
+                await self._report.note(RENAMED, _path(target), old_path=_path(source))
+                await self._pair(source, target)
+            else:
+                self._moved[side].setdefault(entry.ino, []).append(entry)
+
+    async def _pair(self, before: Entry, after: Entry) -> None:
+        if before.is_directory:
+            self._directories.append((before, after))
+        if before.ino != after.ino or self._has_changed(before.ino):
+            try:
+                if not await is_same(self._old, before.ino, self._new, after.ino, self._report):
+                    await self._report.note(MODIFIED, _path(after))
+            except errors.NotFound:  # during the comparison with the present
+                await self._report.note(REMOVED, _path(before))
+
+    async def _alone(self, side: int, entry: Entry) -> None:
+        if entry.ino:
+            await self._report.note(ADDED if side else REMOVED, _path(entry))
+        if entry.is_directory:
+            absent = entry._replace(ino=0)
+            self._directories.append((absent, entry) if side else (entry, absent))
+
+
+def _has_name(files: FilesReader, ino: int) -> bool:
+    row = files.store.get(layout.inode_key(ino)) if ino else None
+    return row is not None and layout.unpack_inode(row.value).nlink > 0
+
+
+def _path(entry: Entry) -> bytes:
+    return entry.path + b"/" if entry.is_directory else entry.path

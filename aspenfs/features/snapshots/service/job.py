@@ -1,0 +1,139 @@
+"""What diff and restore share for all trees: their arguments, their report, and reading rows in pairs."""
+
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+import trio
+
+from aspenfs.control.command import Call
+from aspenfs.features.snapshots.core.catalog import Snapshot
+from aspenfs.kv.as_of import PAGE_ROWS, AsOf, Rows, Span
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Record, prefix_end
+
+ADDED, REMOVED, MODIFIED, RENAMED = "added", "removed", "modified", "renamed"
+RESTORED, OVERWRITTEN, DELETED, UNCHANGED, SKIPPED = (
+    "restored",
+    "overwritten",
+    "deleted",
+    "unchanged",
+    "skipped",
+)
+DIFFERS: Final = "it differs from the snapshot"
+_TURN_S: Final = 0.005  # of work, before other tasks run
+_BEAT_S: Final = 0.25  # between two items, which also keep the client from timing out
+_ENTRIES_MAX: Final = 256  # of one item
+
+
+class Report:
+    """Sends a long call's entries and progress to its client. Of the entries with an action in `quiet` it
+    sends only the counts.
+    """
+
+    def __init__(self, call: Call, quiet: Sequence[str] = ()) -> None:
+        self._call, self._quiet = call, quiet
+        self.counts, self.bytes = Counter[str](), 0
+        self._entries: list[dict[str, Any]] = []
+        self._turn_at = self._beat_at = trio.current_time()
+
+    async def note(self, action: str, path: bytes, **details: Any) -> None:
+        self.counts[action] += 1
+        if action not in self._quiet:
+            self._entries.append({"action": action, "path": path, **details})
+        await self.pause()
+
+    async def pause(self) -> None:
+        """Lets other tasks run if it is their turn. Call it in every loop."""
+        now = trio.current_time()
+        if now >= self._beat_at + _BEAT_S or len(self._entries) >= _ENTRIES_MAX:
+            await self.flush()
+        if now >= self._turn_at + _TURN_S:
+            await trio.lowlevel.checkpoint()
+            self._turn_at = trio.current_time()
+
+    async def flush(self) -> None:
+        entries, self._entries, self._beat_at = self._entries, [], trio.current_time()
+        await self._call.item({"entries": entries, "done": self.counts.total(), "bytes": self.bytes})
+
+
+class PagedRows(Protocol):
+    def get(self, key: bytes) -> Record | None: ...
+    def page(self, span: Span, limit: int = PAGE_ROWS) -> tuple[Rows, Span | None]: ...
+
+
+class PresentRows:
+    """Reads the live rows as `AsOf` reads those of a snapshot."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def get(self, key: bytes) -> Record | None:
+        return self._store.get(key)
+
+    def page(self, span: Span, limit: int = PAGE_ROWS) -> tuple[Rows, Span | None]:
+        rows = self._store.range(*span, limit=limit)
+        return rows, (rows[-1][0] + b"\0", span[1]) if len(rows) == limit else None
+
+
+@dataclass(frozen=True, slots=True)
+class Diff:
+    """A comparison of the path `names` within a tree. `later` is the snapshot of `new`, or None for the
+    present. `changed` has the keys of `old` whose rows were replaced or deleted in between.
+    """
+
+    earlier: Snapshot
+    later: Snapshot | None
+    old: AsOf
+    new: PagedRows
+    changed: set[bytes]
+    names: Sequence[bytes]
+    report: Report
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """A restore of the path `names` within a tree to the path `to`, which may be the same.
+
+    It creates what is missing. With `overwrites` it also replaces what differs, and with `deletes` it removes
+    what the snapshot lacks.
+    """
+
+    snapshot: Snapshot
+    old: AsOf
+    names: Sequence[bytes]
+    to: Sequence[bytes]
+    overwrites: bool
+    deletes: bool
+    is_dry_run: bool
+    report: Report
+
+
+def shown(tree: bytes, names: Sequence[bytes]) -> str:
+    return b"/".join((tree, *names)).decode(errors="backslashreplace")
+
+
+async def rows_below(
+    rows: PagedRows, prefix: bytes, report: Report, limit: int = PAGE_ROWS
+) -> AsyncGenerator[tuple[bytes, Record], None]:
+    """Yields the rows whose keys begin with `prefix`, each with the rest of its key."""
+    span: Span | None = prefix, prefix_end(prefix)
+    while span is not None:
+        page, span = rows.page(span, limit)
+        for key, row in page:
+            yield key[len(prefix) :], row
+        await report.pause()
+
+
+async def paired(
+    left: AsyncIterator[tuple[bytes, Record]], right: AsyncIterator[tuple[bytes, Record]]
+) -> AsyncIterator[tuple[bytes, Record | None, Record | None]]:
+    """Joins two results of `rows_below`. A row is None on the side that lacks its key."""
+    one, other = await anext(left, None), await anext(right, None)
+    while both := [item[0] for item in (one, other) if item is not None]:
+        key = min(both)
+        rows = [item[1] if item is not None and item[0] == key else None for item in (one, other)]
+        yield key, rows[0], rows[1]
+        one = one if rows[0] is None else await anext(left, None)
+        other = other if rows[1] is None else await anext(right, None)

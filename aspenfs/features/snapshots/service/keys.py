@@ -1,0 +1,183 @@
+"""Compares kv/ between two revisions, and restores a path of it. Both go by keys and directory markers."""
+
+from collections.abc import Sequence
+from contextlib import aclosing
+from typing import Final, NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.kv.tree import paths
+from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME
+from aspenfs.features.kv.tree.key_space import MARKERS
+from aspenfs.features.snapshots.service.job import (
+    ADDED,
+    DELETED,
+    DIFFERS,
+    MODIFIED,
+    OVERWRITTEN,
+    REMOVED,
+    RESTORED,
+    SKIPPED,
+    UNCHANGED,
+    Diff,
+    PresentRows,
+    Restore,
+    paired,
+    rows_below,
+    shown,
+)
+from aspenfs.features.snapshots.tree.keys import KIND
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
+from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+
+LEASED: Final = "leased"  # the action for a key with a lease, which a restore leaves alone
+_PAGE_ROWS: Final = 32  # a value may have 1 MiB
+_ROW_BYTES: Final = 32  # of an operation and its compare, besides key, value and attributes
+
+
+def _target(names: Sequence[bytes]) -> paths.ChildTarget:
+    """Returns the key and the prefix that a path stands for. Raises InvalidArgument."""
+    found: paths.ChildTarget | None = paths.ChildTarget(None, b"")
+    for name in names:
+        found = None if found is None or found.directory is None else paths.child(found.directory, name)
+    if found is None:
+        raise errors.InvalidArgument(f"{shown(KIND, names)} is not the path of a key: write % as %25")
+    return found
+
+
+def _path(key: bytes) -> bytes:
+    if key.startswith(KEYS):
+        return b"/".join((KIND, *paths.path_of(key[len(KEYS) :])))
+    return b"/".join((KIND, *(level.name for level in paths.levels(key[len(MARKERS) :])), b""))
+
+
+def _is_same(key: bytes, one: Record, other: Record) -> bool:
+    """Whether two rows are equal but for the times that no user has set, as `files_diff.is_same` has it."""
+    ignored = dict.fromkeys((ATIME, CTIME) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
+    return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
+
+
+async def diff(job: Diff) -> None:
+    key, prefix = _target(job.names)
+
+    async def compare(key: bytes, old: Record | None, new: Record | None) -> None:
+        if old is None or new is None:
+            if old is not new:
+                await job.report.note(ADDED if old is None else REMOVED, _path(key))
+        elif not _is_same(key, old, new):
+            await job.report.note(MODIFIED, _path(key))
+
+    if key is not None:
+        await compare(KEYS + key, job.old.get(KEYS + key), job.new.get(KEYS + key))
+    for start in () if prefix is None else (MARKERS + prefix, KEYS + prefix):
+        async for rest, row in rows_below(job.new, start, job.report, _PAGE_ROWS):
+            if row.mod_revision > job.earlier.revision:
+                await compare(start + rest, job.old.get(start + rest), row)
+        for changed in sorted(one for one in job.changed if one.startswith(start)):
+            if job.new.get(changed) is None:
+                await job.report.note(REMOVED, _path(changed))
+            await job.report.pause()
+
+
+class _Change(NamedTuple):
+    action: str
+    revision: int  # of the live row, or 0
+    operation: Operation
+
+
+class KeysRestore:
+    """One restore, in transactions of many keys. A directory's marker comes before its keys, so that its mode
+    protects them from the start.
+    """
+
+    def __init__(self, job: Restore, store: Store) -> None:
+        self._job, self._report, self._store = job, job.report, store
+        self._batch: list[_Change] = []
+        self._batch_bytes = 0
+
+    async def run(self) -> None:
+        job, store = self._job, self._store
+        (key, prefix), (new_key, new_prefix) = _target(job.names), _target(job.to)
+        if not await self._exists(key, prefix):
+            raise errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}")
+        for count in range(1, min(len(job.names), len(job.to))):
+            marker = MARKERS + (_target(job.names[:count]).directory or b"")
+            if job.names[:count] == job.to[:count] and store.get(marker) is None:
+                await self._restore(marker, job.old.get(marker), None)
+        for space in (MARKERS, KEYS) if prefix is not None else ():
+            if new_prefix is None:
+                raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a directory")
+            old = rows_below(job.old, space + (prefix or b""), self._report, _PAGE_ROWS)
+            new = rows_below(PresentRows(store), space + new_prefix, self._report, _PAGE_ROWS)
+            async for rest, source, target in paired(old, new):
+                await self._restore(space + new_prefix + rest, source, target)
+        if key is not None and new_key is not None:
+            await self._restore(KEYS + new_key, job.old.get(KEYS + key), store.get(KEYS + new_key))
+        elif key is not None and job.old.get(KEYS + key) is not None:
+            raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a key")
+        await self._commit()
+        await store.committed()
+
+    async def _exists(self, key: bytes | None, prefix: bytes | None) -> bool:
+        if prefix == b"" or (key is not None and self._job.old.get(KEYS + key) is not None):
+            return True
+        for space in (MARKERS, KEYS) if prefix is not None else ():
+            async with aclosing(
+                rows_below(self._job.old, space + (prefix or b""), self._report, _PAGE_ROWS)
+            ) as rows:
+                if await anext(rows, None) is not None:
+                    return True
+        return False
+
+    async def _restore(self, key: bytes, source: Record | None, target: Record | None) -> None:
+        job, revision = self._job, 0 if target is None else target.mod_revision
+        if source is None and (target is None or not job.deletes):
+            return
+        if any(row is not None and row.lease for row in (source, target)):
+            await self._report.note(LEASED, _path(key))
+        elif source is None:
+            await self._add(_Change(DELETED, revision, delete(key)), 0)
+        elif target is not None and _is_same(key, source, target):
+            await self._report.note(UNCHANGED, _path(key))
+        elif target is not None and not job.overwrites:
+            await self._report.note(SKIPPED, _path(key), reason=DIFFERS)
+        elif len(key) > len(KEYS) + KEY_BYTES_MAX:
+            await self._report.note(SKIPPED, _path(key), reason=f"a key has at most {KEY_BYTES_MAX} bytes")
+        else:
+            self._report.bytes += len(source.value)
+            change = _Change(
+                RESTORED if target is None else OVERWRITTEN,
+                revision,
+                put(key, source.value, 0, dict(source.attributes)),
+            )
+            await self._add(change, len(source.value) + len(msgpack.packb(source.attributes)))
+
+    async def _add(self, change: _Change, size: int) -> None:
+        size += 2 * len(change.operation[1]) + _ROW_BYTES
+        if len(self._batch) == TXN_OPS_MAX or self._batch_bytes + size > VALUE_BYTES_MAX:
+            await self._commit()
+        self._batch.append(change)
+        self._batch_bytes += size
+
+    async def _commit(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        await self._apply(batch)
+
+    async def _apply(self, batch: Sequence[_Change]) -> None:
+        """Runs changes whose rows are still as they were read, and skips the others."""
+        compares = [compare_mod_revision(one.operation[1], EQUAL, one.revision) for one in batch]
+        if (
+            self._job.is_dry_run
+            or not batch
+            or (await self._store.txn(compares, [one.operation for one in batch])).succeeded
+        ):
+            for one in batch:
+                await self._report.note(one.action, _path(one.operation[1]))
+        elif len(batch) == 1:
+            await self._report.note(SKIPPED, _path(batch[0].operation[1]), reason="it was changed meanwhile")
+        else:
+            await self._apply(batch[: len(batch) // 2])
+            await self._apply(batch[len(batch) // 2 :])

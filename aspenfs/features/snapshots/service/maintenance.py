@@ -1,0 +1,93 @@
+"""Runs the schedule, finishes interrupted deletions, and reports on both for `aspen status`."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.core.references import count_in, digest_of
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.resources import Resources
+from aspenfs.features.snapshots.core import schedule
+from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
+from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.host.periodic import repeat
+from aspenfs.kv.snapshots import KEYSPACE
+from aspenfs.kv.types import Event
+
+SCHEDULE_S: Final = 2.0
+DROP_S: Final = 1.0
+DROP_AGAIN_S: Final = 0.01  # between two steps of a deletion, which leaves half the time to users
+_FREE_SHARE_MIN: Final = 0.05  # of a disk that is not nearly full
+_UNREADABLE: Final = errors.Corrupt, errors.Diverged  # the status reports those
+
+
+class SnapshotsMonitor:
+    """The `Monitor` of snapshots, and their background work, which one node does for all."""
+
+    def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
+        self._resources, self._catalog = resources, tree.catalog
+        self._orphans = resources.part(FilesTree).orphans
+
+    async def run(self) -> None:
+        self._resources.store.observe(self._note_garbage, (KEYSPACE,))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(repeat, SCHEDULE_S, self._run_schedule)
+            nursery.start_soon(repeat, DROP_S, self._drop)
+
+    def _note_garbage(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        digests = (digest_of(key) for key, row, _ in events if not count_in(row))
+        self._resources.chunks.unreference(filter(None, digests))
+
+    async def _run_schedule(self) -> None:
+        if schedule.read(self._catalog.store).keep and self._orphans.runs_maintenance:
+            with suppress(errors.OutOfRange):  # the status says that there are too many
+                await schedule.run(self._catalog)
+
+    async def _drop(self) -> float | None:
+        return DROP_AGAIN_S if self._orphans.runs_maintenance and await self._catalog.drop_some() else None
+
+    def warnings(self) -> Sequence[ClusterProblem]:
+        try:
+            count, now_s = len(self._catalog.all()), self._catalog.clock.time_ns() // 10**9
+            missed = sorted(schedule.read(self._catalog.store).missed(now_s), key=lambda one: one[1])
+        except _UNREADABLE:
+            return ()
+        found = []
+        if missed:
+            period, due_s = missed[0]
+            advice = "it needs a majority, room on the disks and right clocks; try `aspen snapshot create`"
+            if count >= SNAPSHOTS_MAX:
+                advice = f"there are {count:,} snapshots, which is the most: delete some"
+            due = f"{datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M} UTC"
+            found.append(
+                ClusterProblem(f"the {period} snapshot that was due at {due} has not been taken", advice)
+            )
+        usage = self._resources.usage()
+        if count and usage.blocks_free < usage.blocks * _FREE_SHARE_MIN:
+            some = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
+            found.append(
+                ClusterProblem(
+                    f"{some} removed and overwritten data on the disk, so removing files may free nothing",
+                    "`aspen snapshot list` shows their space; `aspen snapshot delete` works on a full disk",
+                )
+            )
+        return found
+
+    def series(self) -> dict[str, float]:
+        try:
+            snapshots, found = self._catalog.all(), schedule.read(self._catalog.store)
+        except _UNREADABLE:
+            return {}
+        now_ns = self._catalog.clock.time_ns()
+        series: dict[str, float] = {
+            "count": len(snapshots),
+            "overdue": len(list(found.missed(now_ns // 10**9))),
+        }
+        if snapshots:
+            series["newest_age_seconds"] = max(0, now_ns - snapshots[-1].time_ns) / 10**9
+        return series

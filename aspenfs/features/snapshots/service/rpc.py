@@ -1,0 +1,179 @@
+"""The methods `snapshot.*` of the control socket (docs/dev/design/control-socket.md)."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.features.resources import Resources
+from aspenfs.features.snapshots.core import schedule, space
+from aspenfs.features.snapshots.core.catalog import Snapshot
+from aspenfs.features.snapshots.service import job, keys
+from aspenfs.features.snapshots.service.job import Diff, PresentRows, Report, Restore
+from aspenfs.features.snapshots.service.parts import supported
+from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+
+T = TypeVar("T")
+_RESTORE_ACTIONS: Final = job.RESTORED, job.OVERWRITTEN, job.DELETED, job.UNCHANGED, job.SKIPPED, keys.LEASED
+_RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"
+_NO_SECRETS: Final = "no snapshot has secrets: `aspen secrets get --version` reads an earlier version of one"
+
+
+def _param(call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> T | None:
+    value = call.params.get(name)
+    if (value is None and is_optional) or type(value) is kind:
+        return value
+    raise errors.InvalidArgument(f"{name!r} is of the type {kind.__name__}")
+
+
+def _described(snapshot: Snapshot) -> dict[str, Any]:
+    revision, name, time_ns, period = snapshot
+    return {"name": name, "revision": revision, "time_ns": time_ns, "period": period or None}
+
+
+class SnapshotControl:
+    def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
+        self._resources, self._store, self._tree, self._catalog = (
+            resources,
+            resources.store,
+            tree,
+            tree.catalog,
+        )
+        self._supported = supported(resources)
+        self._is_restoring = False
+
+    def commands(self) -> dict[str, Command]:
+        def command(method: Callable[[Call], Awaitable[Any]], *known: str) -> Command:
+            async def handle(call: Call) -> Any:
+                if unknown := call.params.keys() - known:
+                    raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+                result = await method(call)
+                await self._tree.mount.wait_invalidated(self._tree.root)
+                return result
+
+            return Command(handle)
+
+        return {
+            "snapshot.create": command(self._create, "name"),
+            "snapshot.list": command(self._list, "space"),
+            "snapshot.delete": command(self._delete, "names", "all"),
+            "snapshot.diff": command(self._diff, "name", "later", "path"),
+            "snapshot.restore": command(self._restore, "name", "path", "to", *_RESTORE_FLAGS),
+            "snapshot.schedule": command(self._schedule, "schedule"),
+        }
+
+    def _find(self, call: Call, name: str = "name") -> Snapshot:
+        return self._catalog.find(_param(call, name, str, is_optional=False) or "")
+
+    def _path(self, call: Call, name: str) -> tuple[bytes, Sequence[bytes]]:
+        """Returns the tree of a path, and the names below it."""
+        path = _param(call, name, bytes, is_optional=False) or b""
+        tree, *names = path.split(b"/")
+        if tree == b"secrets":
+            raise errors.InvalidArgument(_NO_SECRETS)
+        if tree not in self._supported or b"\0" in path or {b"", b".", b".."} & set(names):
+            raise errors.InvalidArgument(
+                f"{job.shown(tree, names)!r:.200} is not a path in files/, kv/ or forge/"
+            )
+        return tree, names
+
+    async def _create(self, call: Call) -> Any:
+        return _described(await self._catalog.create(_param(call, "name", str)))
+
+    async def _list(self, call: Call) -> Any:
+        await self._tree.catch_up()
+        snapshots = self._catalog.all()
+        if not _param(call, "space", bool):
+            return {"snapshots": list(map(_described, snapshots))}
+        used = await self._measure(snapshots, Report(call))
+        described = [{**_described(one), "own_bytes": used.own[one.revision]} for one in snapshots]
+        return {"snapshots": described, "total_bytes": used.total}
+
+    def _measure(self, snapshots: Sequence[Snapshot], report: Report) -> Awaitable[space.Space]:
+        return space.measure(self._resources.chunks, [one.revision for one in snapshots], report.pause)
+
+    async def _delete(self, call: Call) -> Any:
+        await self._store.barrier()
+        names, report = _param(call, "names", list) or (), Report(call)
+        if not all(type(name) is str and not name.startswith("@") for name in names):
+            raise errors.InvalidArgument("name the snapshots to delete: @TIME might lead to another one")
+        found = self._catalog.all() if _param(call, "all", bool) else map(self._catalog.find, names)
+        snapshots = sorted(set(found))
+        for snapshot in snapshots:
+            await self._catalog.delete(snapshot)
+            await report.pause()
+        while await self._catalog.drop_some():
+            await report.pause()
+        await self._store.committed()
+        return {"deleted": [one.name for one in snapshots]}
+
+    async def _diff(self, call: Call) -> Any:
+        await self._catalog.settle()
+        store, report, earlier = self._store, Report(call), self._find(call)
+        later = None if call.params.get("later") is None else self._find(call, "later")
+        if later is not None and later.revision < earlier.revision:
+            raise errors.InvalidArgument(f"{later.name} is older than {earlier.name}: name it first")
+        paths = (
+            [(tree, ()) for tree in self._supported]
+            if call.params.get("path") is None
+            else [self._path(call, "path")]
+        )
+        changed, last = set[bytes](), store.revision if later is None else later.revision
+        async for _, entries in space.kept_between(store, earlier.revision, last, report.pause):
+            changed.update(entry.key for entry in entries if entry.birth <= earlier.revision)
+        old, new = earlier.reader(store), PresentRows(store) if later is None else later.reader(store)
+        for tree, names in paths:
+            await self._supported[tree].diff(Diff(earlier, later, old, new, changed, names, report))
+        old.check()  # a deletion has taken from the lists of kept rows
+        await report.flush()
+        return {"from": earlier.name, "to": later and later.name}
+
+    async def _restore(self, call: Call) -> Any:
+        tree, names = self._path(call, "path")
+        overwrites, deletes, is_dry_run, is_verbose = (
+            bool(_param(call, name, bool)) for name in _RESTORE_FLAGS
+        )
+        to_tree, to = (tree, names) if call.params.get("to") is None else self._path(call, "to")
+        if to_tree != tree:
+            raise errors.CrossTree(
+                f"a path of {tree.decode()}/ is restored within it: use cp to take it elsewhere"
+            )
+        if self._is_restoring:
+            raise errors.Busy("another restore is running on this node: wait for its end")
+        is_verbose = is_verbose or is_dry_run
+        quiet = [
+            one for one in _RESTORE_ACTIONS if one == job.UNCHANGED or not (is_verbose or one == job.SKIPPED)
+        ]
+        report = Report(call, quiet)
+        try:
+            self._is_restoring = True
+            await self._catalog.settle()
+            snapshot = self._find(call)
+            await self._supported[tree].restore(
+                Restore(
+                    snapshot, snapshot.reader(self._store), names, to, overwrites, deletes, is_dry_run, report
+                )
+            )
+        finally:
+            self._is_restoring = False
+        await report.flush()
+        counts = {action: report.counts[action] for action in _RESTORE_ACTIONS}
+        return {"snapshot": snapshot.name, "counts": counts, "bytes": report.bytes}
+
+    async def _schedule(self, call: Call) -> Any:
+        await self._store.barrier()
+        if (text := _param(call, "schedule", str)) is not None:
+            await schedule.change(self._catalog, schedule.parse(text))
+            await schedule.run(self._catalog)
+        found, snapshots = schedule.read(self._store), self._catalog.all()
+        periods = [
+            {
+                "period": period,
+                "keep": count,
+                "snapshots": sum(one.period == period for one in snapshots),
+                "next_ns": found.due_s(period) * 10**9,
+            }
+            for period, count in found.keep.items()
+        ]
+        unscheduled = [one.name for one in snapshots if one.period and one.period not in found.keep]
+        return {"periods": periods, "no_longer_expiring": unscheduled}

@@ -1,0 +1,154 @@
+"""Shows files/ as it was at a snapshot. Set-ID bits, capabilities and the numbers of devices are hidden."""
+
+import os
+import stat
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.content import FileContent
+from aspenfs.features.files.core.namespace import check_name_length
+from aspenfs.features.files.core.ranges import FileRanges
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.core.writer import FileWriter
+from aspenfs.features.files.tree.inode_stats import to_attr
+from aspenfs.features.files.tree.open_files import OpenInode
+from aspenfs.features.snapshots.tree.nodes import Node
+from aspenfs.kv.as_of import AsOf, Span
+from aspenfs.kv.types import prefix_end
+from aspenfs.vfs.permissions import SET_IDS
+from aspenfs.vfs.tree import Caller, OpenFile
+
+KIND: Final = b"files"
+_CAPABILITY: Final = b"security.capability"
+_LOST: Final = "`aspen check` has the details; take the file from another snapshot or a backup"
+
+
+def span_of(prefix: bytes) -> Span:
+    return prefix, prefix_end(prefix)
+
+
+class FilesReader:
+    """Reads the inodes of a volume, which may be the live one, exactly as they are stored."""
+
+    def __init__(self, volume: Volume) -> None:
+        self.volume, self.store, self.inode = volume, volume.store, volume.inode
+        self.content = FileContent(volume)
+
+    def child(self, parent: int, name: bytes) -> int:
+        """Returns the inode that a name leads to, or 0."""
+        row = self.store.get(layout.dirent_key(parent, name))
+        return 0 if row is None else int(layout.DIRENT.unpack(row.value)[0])
+
+    def walk(self, names: Sequence[bytes]) -> int:
+        """Returns the inode at a path below files/, or 0. It follows no symbolic link."""
+        ino = layout.ROOT
+        for name in names:
+            ino = ino and self.child(ino, name)
+        return ino
+
+    def target(self, ino: int) -> bytes:
+        row = self.store.get(layout.inode_key(ino))
+        return b"" if row is None else row.value[layout.TARGET :]
+
+    def xattrs(self, ino: int, inode: layout.Inode) -> dict[bytes, bytes]:
+        if not inode.flags & layout.HAS_XATTRS:
+            return {}
+        return {key[11:]: row.value for key, row in self.store.range(*span_of(layout.xattr_key(ino, b"")))}
+
+    async def read(self, ino: int, offset: int, size: int, file_size: int) -> bytes:
+        try:
+            data = self.content.read(ino, offset, size, file_size)
+        except errors.Corrupt as problem:
+            data = await self.content.read_through(ino, offset, size, problem)
+        return data  # type: ignore[return-value]  # any buffer will do
+
+
+class OldFiles(FilesReader):
+    """The `Part` for files/. A node's key is its inode's number."""
+
+    def __init__(self, rows: AsOf, live: Volume) -> None:
+        super().__init__(live.reading(rows.as_store))
+        self.rows = rows
+        self.ranges = FileRanges(self.volume, self.content, FileWriter(self.volume, self.content))
+
+    async def root(self) -> Node:
+        return FileNode(self, layout.ROOT)
+
+    async def node(self, key: int) -> Node:
+        return FileNode(self, key)
+
+    async def check_whole(self, ino: int, inode: layout.Inode) -> None:
+        """Raises Corrupt if a repair has given up an extent of the file, which would read as zeros."""
+        span: Span | None = layout.extent_key(ino, 0), layout.extent_key(ino, inode.size)
+        missing = inode.allocated
+        while span is not None and missing > 0:
+            rows, span = self.rows.page(span, 32)
+            missing -= sum(layout.unpack_extent(key, row.value).length for key, row in rows)
+            if span is not None and missing > 0:
+                await self.volume.yield_to_loop()
+        if missing > 0:
+            raise errors.Corrupt("snapshot", 0, f"{missing} bytes of inode {ino} are lost", _LOST)
+
+
+class FileNode(Node):
+    def __init__(self, files: OldFiles, ino: int) -> None:
+        self.files, self.ino, self.place = files, ino, (files.rows.revision, KIND, ino)
+        self.inode = inode = files.inode(ino)
+        self.attr, self.birth_time_ns = to_attr(ino, inode), inode.birth_time
+        if inode.rdev or (inode.mode & SET_IDS and not stat.S_ISDIR(inode.mode)):
+            self.attr = self.attr._replace(mode=inode.mode & ~SET_IDS, rdev=0)
+        self._is_whole = False
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        if not (ino := self.files.child(self.ino, name)):
+            check_name_length(name)
+            raise errors.NotFound(name)
+        return FileNode(self.files, ino)
+
+    def list_names(self, behind: Span | None, limit: int) -> tuple[Sequence[bytes], Any]:
+        span = behind or span_of(layout.dirent_key(self.ino, b""))
+        rows, rest = self.files.rows.page(span, limit)
+        if len(rows) > limit:
+            rest = rows[limit][0], span[1]
+        return [key[11:] for key, _ in rows[:limit]], rest
+
+    async def open(self, caller: Caller | None) -> OpenFile:
+        if not self._is_whole:
+            await self.files.check_whole(self.ino, self.inode)
+            self._is_whole = True
+        return OldFile(self.files, self.ino, self.inode.size)
+
+    async def readlink(self) -> bytes:
+        return self.files.target(self.ino)
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        found = self.files.xattrs(self.ino, self.inode)
+        found.pop(_CAPABILITY, None)
+        return found
+
+
+class OldFile(OpenFile):
+    def __init__(self, files: OldFiles, ino: int, size: int) -> None:
+        self._files, self._ino, self._size = files, ino, size
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return await self._files.read(self._ino, offset, size, self._size)
+
+    async def seek(self, offset: int, whence: int) -> int:
+        ranges, ino, size = self._files.ranges, self._ino, self._size
+        if offset < size and whence == os.SEEK_HOLE:
+            return await ranges.seek_hole(ino, offset, size)
+        if offset < size and (found := ranges.seek_data(ino, offset, size)) < size:
+            return found
+        raise errors.NoDevice(f"inode {ino} has no data behind {offset}")
+
+    async def copy(
+        self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool
+    ) -> int:
+        if not isinstance(target, OpenInode):
+            return await super().copy(offset, target, target_offset, length, unprivileged)
+        return await target.copy_from(
+            self._files.content, self._ino, offset, target_offset, length, unprivileged
+        )

@@ -1,0 +1,99 @@
+"""Shows kv/ as it was at a snapshot, by the rules of `features/kv/tree/`."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.kv.tree import attributes, listing
+from aspenfs.features.kv.tree.inodes import DirectoryInode
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.paths import name_bytes_min
+from aspenfs.features.snapshots.tree.nodes import Node
+from aspenfs.kv.as_of import AsOf, Unfinished
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import Record
+from aspenfs.vfs.bytes_file import BytesFile
+from aspenfs.vfs.tree import Caller, OpenFile
+
+KIND: Final = b"kv"
+
+
+class OldKeys:
+    """The `Part` for kv/. A node's key is that of its row; for a directory, that which its marker would have.
+    `rows` must pause, and `time_ns` is the snapshot's time.
+    """
+
+    def __init__(
+        self, rows: AsOf, live: KeySpace, time_ns: int, pause: Callable[[], Awaitable[None]]
+    ) -> None:
+        self.rows, self._pause = rows, pause
+        self.space = KeySpace(rows.as_store, live.clock, live.uid, live.gid)
+        self.space.started_ns = time_ns
+
+    async def root(self) -> Node:
+        return await self.node(MARKERS)
+
+    async def node(self, key: bytes) -> Node:
+        """Raises NotFound if there is no such key or directory."""
+        if key.startswith(KEYS):
+            return KeyFile(self, key)
+        while True:
+            try:
+                return KeyDirectory(self, key.removeprefix(MARKERS))
+            except Unfinished:
+                await self._pause()
+
+
+def _xattrs(record: Record | None) -> Mapping[bytes, bytes]:
+    if record is None or attributes.is_symlink(record):
+        return {}
+    return {name: attributes.xattr_value(record, name) for name in attributes.xattr_names(record)}
+
+
+class KeyFile(Node):
+    def __init__(self, keys: OldKeys, key: bytes) -> None:
+        self._rows, self._key, self.place = keys.rows, key, (keys.rows.revision, KIND, key)
+        self.attr = attributes.file_attr(0, self._record(), keys.space.uid, keys.space.gid)
+
+    def _record(self) -> Record:
+        if (record := self._rows.get(self._key)) is None:
+            raise errors.NotFound(self._key)
+        return record
+
+    async def open(self, caller: Caller | None) -> OpenFile:
+        return BytesFile(self._record().value)
+
+    async def readlink(self) -> bytes:
+        return self._record().value
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return _xattrs(self._record())
+
+
+class KeyDirectory(Node):
+    def __init__(self, keys: OldKeys, prefix: bytes) -> None:
+        self._keys, self.place = keys, (keys.rows.revision, KIND, MARKERS + prefix)
+        self._inode = DirectoryInode(0, prefix, name_bytes_min(prefix))
+        self.attr = keys.space.directory_attr(self._inode)
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        key, prefix = self._keys.space.try_child(self._inode, name) or (None, None)
+        try:
+            if prefix is not None:
+                return await self._keys.node(MARKERS + prefix)
+        except errors.NotFound:
+            pass
+        if key is None:
+            raise errors.NotFound(name)
+        return KeyFile(self._keys, KEYS + key)
+
+    def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        (position,) = behind or (None,)
+        try:
+            names, position = listing.list_names(self._keys.space, self._inode, position, limit)
+        except Unfinished:
+            return (), (position,)
+        return names, position and (position,)
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return _xattrs(self._keys.space.marker(self._inode.prefix))

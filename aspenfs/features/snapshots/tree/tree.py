@@ -1,0 +1,429 @@
+"""The tree .snapshots: a directory for each snapshot, and links named `@TIME` that lead to them.
+
+A *window* is the part of the live trees that a mount or an export has. Each window has a top directory of its
+own, whose snapshots show that part and no more. Below the window's paths the nodes are those of `files.py`,
+`keys.py` and `repositories.py`.
+
+An inode's number is a hash of its `Place`, so it is the same on every host and after the kernel has forgotten
+it, unless two collide. Within one snapshot those of files/ never do.
+"""
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from aspenfs import errors
+from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
+from aspenfs.features.snapshots.tree import files
+from aspenfs.features.snapshots.tree.files import FilesReader
+from aspenfs.features.snapshots.tree.nodes import Node, Part, Place
+from aspenfs.kv.snapshots import KEYSPACE, NAMED
+from aspenfs.kv.types import Event
+from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, Coherence
+from aspenfs.vfs.inodes import INO_MASK, SNAPSHOTS_NAME
+from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, Tree
+
+TOP, STEM, LINK = b"top", b"stem", b"link"  # the kinds of places besides those of the parts
+_FIRST_INO: Final = 2
+
+
+class Window(NamedTuple):
+    """The `paths` that a mount or an export has. With `is_subtree` there is one, and it takes the place of a
+    snapshot's directory; if it is in files/, `ino` is the directory that is mounted.
+    """
+
+    paths: tuple[bytes, ...]
+    is_subtree: bool = False
+    ino: int = 0
+
+
+class View:
+    """One snapshot, with those of its parts that were used."""
+
+    def __init__(self, tree: "SnapshotsTree", snapshot: Snapshot) -> None:
+        self.snapshot, self._makers = snapshot, tree.makers
+        self.check = snapshot.reader(tree.catalog.store).check
+        self._parts: dict[bytes, Part] = {}
+
+    def part(self, kind: bytes) -> Part:
+        if kind not in self._parts:
+            self._parts[kind] = self._makers[kind](self.snapshot)
+        return self._parts[kind]
+
+
+@dataclass(slots=True)
+class _Inode:
+    """An inode that the kernel or a client has. An inherited one gets its view and node at its first use."""
+
+    place: Place
+    parent: int = 0
+    view: View | None = None
+    node: Node | None = None
+
+
+def _hash(value: object) -> int:
+    return int.from_bytes(blake2b(repr(value).encode(), digest_size=6).digest(), "big")
+
+
+def _directory_attr(time_ns: int) -> Attr:
+    return Attr(0, stat.S_IFDIR | 0o555, 1, 0, 0, 0, 0, 0, time_ns, time_ns, time_ns)
+
+
+class _Top(Node):
+    attr_timeout_s = entry_timeout_s = SHARED_TIMEOUT_S
+
+    def __init__(self, tree: "SnapshotsTree", window: Window) -> None:
+        self._tree, self._window, self.place = tree, window, (0, TOP, tuple(window))
+        self.attr = _directory_attr(tree.changed_ns)
+
+    async def refresh(self, caller: Caller | None) -> None:
+        self.attr = _directory_attr(self._tree.changed_ns)
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        tree, window = self._tree, self._window
+        if caller is not None:
+            await tree.catch_up()
+        snapshot = tree.catalog.find(os.fsdecode(name))
+        if name.startswith(b"@"):
+            return _Link(snapshot)
+        view = tree.view(snapshot)
+        return (
+            await tree.enter(view, window.paths[0], window.ino)
+            if window.is_subtree
+            else _Stem(tree, view, window, b"")
+        )
+
+    async def prepare_listing(self) -> None:
+        await self._tree.catch_up()
+
+    def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        names = behind or [one.name.encode() for one in self._tree.catalog.all()]
+        return names[:limit], names[limit:] or None
+
+
+class _Link(Node):
+    entry_timeout_s = 0.0
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._name, self.place = snapshot.name.encode(), (snapshot.revision, LINK, None)
+        self.attr = _directory_attr(snapshot.time_ns)._replace(
+            mode=stat.S_IFLNK | 0o777, size=len(self._name)
+        )
+
+    async def readlink(self) -> bytes:
+        return self._name
+
+
+class _Stem(Node):
+    """A directory above the paths of a window. `above` is its own path, with a final slash unless empty."""
+
+    def __init__(self, tree: "SnapshotsTree", view: View, window: Window, above: bytes) -> None:
+        self._tree, self._view, self._window, self._above = tree, view, window, above
+        self.place = view.snapshot.revision, STEM, (tuple(window), above)
+        self.attr = _directory_attr(view.snapshot.time_ns)
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        path = self._above + name
+        if path in self._window.paths:
+            return await self._tree.enter(self._view, path)
+        if any(one.startswith(path + b"/") for one in self._window.paths):
+            return _Stem(self._tree, self._view, self._window, path + b"/")
+        raise errors.NotFound(name)
+
+    def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        below = (one.removeprefix(self._above) for one in self._window.paths if one.startswith(self._above))
+        names = behind or sorted({one.partition(b"/")[0] for one in below})
+        return names[:limit], names[limit:] or None
+
+
+class SnapshotFile(OpenFile):
+    """An open file of a snapshot, which gives ESTALE once that is deleted. `opening` returns its view and its
+    content; for an inherited file that happens at the first use.
+    """
+
+    is_local = True
+
+    def __init__(self, opening: Callable[[], Awaitable[tuple[View, OpenFile]]]) -> None:
+        self._opening = opening
+        self._opened: tuple[View, OpenFile] | None = None
+
+    def describe(self) -> tuple[()]:
+        return ()  # the inode names the content
+
+    async def content(self) -> OpenFile:
+        view, file = self._opened = self._opened or await self._opening()
+        view.check()
+        return file
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return await (await self.content()).read(offset, size)
+
+    async def seek(self, offset: int, whence: int) -> int | None:
+        return await (await self.content()).seek(offset, whence)
+
+    async def copy(
+        self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool
+    ) -> int:
+        return await (await self.content()).copy(offset, target, target_offset, length, unprivileged)
+
+    async def release(self) -> None:
+        if self._opened is not None:
+            await self._opened[1].release()
+
+
+class SnapshotsTree(Tree):
+    """`makers` has, by the name of a tree, what makes its `Part` of a snapshot. `live` reads files/."""
+
+    name = SNAPSHOTS_NAME.decode()
+    keyspaces = (KEYSPACE,)
+    keeps_numbers = True
+    shows_store = False  # only a top directory waits for a barrier
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        makers: Mapping[bytes, Callable[[Snapshot], Part]],
+        live: FilesReader,
+        coherence: Coherence | None = None,
+        mount: Mount | None = None,
+    ) -> None:
+        self.catalog, self.makers, self.live, self.mount = catalog, makers, live, mount or Mount()
+        self._coherence = coherence or Coherence()
+        self.changed_ns = catalog.clock.time_ns()  # when a snapshot last came or went
+        self._subtree: Sequence[bytes] = ()
+        self._views = WeakValueDictionary[int, View]()
+        whole = 0, TOP, tuple(Window(tuple(makers)))
+        self._inodes, self._numbers = {self.root: _Inode(whole)}, dict[Place, int]({whole: self.root})
+
+    # --- snapshots and windows ---
+
+    async def catch_up(self) -> None:
+        """Waits for a barrier. Without a majority it returns all the same, since no snapshot can change."""
+        if not self._coherence.cut_off:
+            with suppress(errors.NoQuorum):
+                await self._coherence.barrier()
+
+    def view(self, snapshot: Snapshot) -> View:
+        return self._views.get(snapshot.revision) or self._views.setdefault(
+            snapshot.revision, View(self, snapshot)
+        )
+
+    async def enter(self, view: View, path: bytes, ino: int = 0) -> Node:
+        """Returns the directory that a path of a window was in a snapshot. Raises NotFound.
+
+        In files/ that is the inode which is there now, or `ino`: another directory that had the path then
+        may have been somebody else's.
+        """
+        kind, *names = path.split(b"/")
+        part = view.part(kind)
+        if kind == files.KIND and names:
+            node = await part.node(ino or self.live.walk(names))
+        else:
+            node = await part.root()
+            for name in names:
+                with suppress(errors.NotADirectory):
+                    node = await node.find(name, None)
+        if not stat.S_ISDIR(node.attr.mode) or not node.attr.nlink:
+            raise errors.NotFound(path)
+        return node
+
+    def top(self, window: Window) -> int:
+        """Returns the number of a window's top directory."""
+        return self.number((0, TOP, tuple(window)))
+
+    def show_subtree(self, subtree: Sequence[bytes]) -> None:
+        self._subtree = subtree
+
+    async def top_of(self, ino: int) -> Attr:
+        """A mount of a subtree has the directory only while there is a snapshot, so that it is in nobody's
+        way before.
+        """
+        if not (subtree := self._subtree):
+            return await self.getattr(self.root)
+        if subtree[0] in self.makers:
+            await self.catch_up()
+            if self.catalog.store.range(NAMED, NAMED + b"\xff", limit=1):
+                mounted = ino if subtree[0] == files.KIND else 0
+                return await self.getattr(self.top(Window((b"/".join(subtree),), True, mounted)))
+        raise errors.NotFound(self.name)
+
+    # --- inodes ---
+
+    def number(self, place: Place) -> int:
+        """Returns the number of a place's inode, and makes that if there is none."""
+        ino = self._numbers.get(place)
+        if ino is None:
+            revision, kind, key = place
+            ino = (_hash(revision) + key) & INO_MASK if kind == files.KIND else _hash(place)
+            while ino < _FIRST_INO or ino in self._inodes:
+                ino = _hash(ino)
+            self._numbers[place], self._inodes[ino] = ino, _Inode(place)
+        return ino
+
+    def _attr(self, node: Node, parent: int) -> Attr:
+        view = self._views.get(node.place[0]) or self._view_at(node.place[0])
+        ino = self.number(node.place)
+        inode = self._inodes[ino]
+        inode.parent, inode.view, inode.node = parent, view, inode.node or node
+        return Attr(ino, *node.attr[1:])
+
+    def _view_at(self, revision: int) -> View:
+        for snapshot in self.catalog.all():
+            if snapshot.revision == revision:
+                return self.view(snapshot)
+        raise errors.Stale("this snapshot was deleted")
+
+    def _inode(self, ino: int) -> _Inode:
+        if (inode := self._inodes.get(ino)) is None:
+            raise errors.Stale(f"inode {ino} is forgotten")
+        if inode.view is not None:
+            inode.view.check()
+        return inode
+
+    async def _node(self, ino: int) -> Node:
+        inode = self._inode(ino)
+        if inode.node is None:
+            revision, kind, key = inode.place
+            if kind == TOP:
+                inode.node = _Top(self, Window(*key))
+                return inode.node
+            view = inode.view = self._view_at(revision)
+            if kind == STEM:
+                inode.node = _Stem(self, view, Window(*key[0]), key[1])
+            else:
+                inode.node = _Link(view.snapshot) if kind == LINK else await view.part(kind).node(key)
+        return inode.node
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        inode = self._inodes.get(ino)
+        if inode is None or inode.node is None:
+            return 0.0, 0.0
+        above = self._inodes.get(inode.parent)
+        most_s = (
+            SHARED_TIMEOUT_S if above is None or above.place[1] in (TOP, STEM) else inode.node.entry_timeout_s
+        )
+        return min(most_s, inode.node.entry_timeout_s), inode.node.attr_timeout_s
+
+    # --- reading ---
+
+    async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        return self._attr(await (await self._node(parent)).find(name, caller), parent)
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        return await self.lookup_by(parent, name, None)
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        above, found = await self._node(ino), dict[bytes, Node]()
+        for name in names:
+            with suppress(errors.NotFound):
+                found[name] = await above.find(name, None)
+        # Numbered after the last await: until then the kernel may forget any of them.
+        return [self._attr(found[name], ino) if name in found else None for name in names]
+
+    async def getattr_by(self, ino: int, caller: Caller | None) -> Attr:
+        node = await self._node(ino)
+        await node.refresh(caller)
+        return Attr(ino, *node.attr[1:])
+
+    async def getattr(self, ino: int) -> Attr:
+        return await self.getattr_by(ino, None)
+
+    def birth_time_ns(self, ino: int) -> int:
+        inode = self._inodes.get(ino)
+        return 0 if inode is None or inode.node is None else inode.node.birth_time_ns
+
+    def parent_of(self, ino: int) -> int:
+        parent = self._inode(ino).parent
+        return parent if parent in self._inodes else ino
+
+    async def readlink(self, ino: int) -> bytes:
+        return await (await self._node(ino)).readlink()
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes:
+        if (value := (await self._node(ino)).xattrs().get(name)) is None:
+            raise errors.NoAttribute(name)
+        return value
+
+    async def listxattr(self, ino: int) -> Sequence[bytes]:
+        return list((await self._node(ino)).xattrs())
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
+        raise errors.ReadOnly("a snapshot never changes")
+
+    async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
+        raise errors.ReadOnly("a snapshot never changes")
+
+    async def prepare_listing(self, ino: int) -> None:
+        await (await self._node(ino)).prepare_listing()
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        if (node := self._inode(ino).node) is None:
+            raise errors.Stale("this listing was not prepared")
+        return node.list_names(behind, limit)
+
+    def listing_version(self, ino: int) -> int | None:
+        return self.changed_ns if self._inode(ino).place[1] == TOP else 0
+
+    async def compare_listing(self, ino: int) -> bool | None:
+        return self._inode(ino).place[1] not in (TOP, STEM)
+
+    # --- open files ---
+
+    async def _open(self, ino: int, caller: Caller | None) -> tuple[View, OpenFile]:
+        node, view = await self._node(ino), self._inode(ino).view
+        file = await node.open(caller)
+        assert view is not None  # only a top directory has none
+        return view, file
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        if flags & (os.O_ACCMODE | os.O_TRUNC):
+            raise errors.ReadOnly("a snapshot never changes")
+        file = SnapshotFile(partial(self._open, ino, caller))
+        content = await file.content()
+        file.direct_io, file.keep_cache = content.direct_io, content.keep_cache
+        return file
+
+    async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
+        """Grants each shared lock, which SQLite needs for reading: no exclusive one can be in its way."""
+        if wanted.is_exclusive:
+            raise errors.NoLocks("a file of a snapshot has only shared locks")
+
+    # --- takeover and changes ---
+
+    def describe(self, ino: int) -> Place | None:
+        return inode.place if (inode := self._inodes.get(ino)) else None
+
+    def adopt(self, described: Mapping[int, Place], last_ino: int) -> None:
+        for ino, place in described.items():
+            self._inodes[ino], self._numbers[place] = _Inode(place), ino
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        return SnapshotFile(partial(self._open, ino, None))
+
+    def forgotten(self, ino: int) -> None:
+        if ino != self.root and (inode := self._inodes.pop(ino, None)) is not None:
+            self._numbers.pop(inode.place, None)
+
+    def replaced(self) -> None:
+        self.changed_ns = max(self.changed_ns + 1, self.catalog.clock.time_ns())
+
+    def on_change(self, event: Event, own: bool) -> None:
+        if event.key.startswith(NAMED):
+            self.replaced()
+
+    def invalidations(self, event: Event) -> Iterable[Invalidation]:
+        if event.key.startswith(NAMED):
+            gone = event.previous.create_revision if event.previous and not event.record else None
+            for ino, inode in list(self._inodes.items()):
+                if inode.place[1] == TOP:
+                    yield Invalidation(parent=ino, name=event.key[len(NAMED) :])
+                elif inode.place[0] == gone:
+                    yield Invalidation(ino, data=True)
