@@ -24,9 +24,10 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import pause, stop_at_signals
-from aspenfs.features.exports.core.export import TREES, Export
+from aspenfs.features.exports.core.export import SNAPSHOTS, TREES, Export
 from aspenfs.features.exports.service.link import WAIT_S, MemberLink
 from aspenfs.features.exports.tree.remote import RemoteExport
+from aspenfs.features.exports.tree.snapshots import RemoteSnapshots
 from aspenfs.features.exports.tree.tree import RemoteTree
 from aspenfs.fuse import handshake, tap
 from aspenfs.fuse.extra_requests import ExtraRequests
@@ -153,10 +154,11 @@ class Client:
         remote = RemoteExport(self._link, self._filesystem, export, owner, after_crash=after_crash)
         # A tree that was shown once stays, since the kernel may have its inodes.
         self._facts["trees"] = indexes = sorted(
-            {*self._facts.get("trees", ()), *(one.tree for one in export.paths)}
+            {*self._facts.get("trees", ()), *(one.tree for one in export.reachable)}
         )
         for index in indexes:
-            self._filesystem.add_tree(partial(RemoteTree, index, remote, time.time_ns()))
+            kind = RemoteSnapshots if index == SNAPSHOTS else RemoteTree
+            self._filesystem.add_tree(partial(kind, index, remote, time.time_ns()))
         return remote
 
     def _mounted(self, progress: MountCallbacks) -> None:
@@ -254,7 +256,7 @@ class Client:
             cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"
             advice = f"their programs get EIO; {self._directory.log} has the inodes; shown for an hour"
             warnings.append((cause, advice))
-        if new := [TREES[path.tree] for path in remote.export.paths if path.tree not in remote.tables]:
+        if new := [TREES[path.tree] for path in remote.export.reachable if path.tree not in remote.tables]:
             warnings.append(
                 (f"the export has {new[0]}/ now, which this mount does not show", "run `aspen restart`")
             )

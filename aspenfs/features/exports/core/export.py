@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.limits import NAME_BYTES_MAX
 
-TREES: Final = ("files", "kv", "secrets")  # a tree's index is a part of inode numbers on the wire
-FILES, KV, SECRETS = range(len(TREES))
+TREES: Final = ("files", "kv", "secrets", ".snapshots")  # an index is a part of inode numbers on the wire
+FILES, KV, SECRETS, SNAPSHOTS = range(len(TREES))
 PATHS_MAX: Final = 64  # of one export
 PATH_BYTES_MAX: Final = 1024
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
@@ -39,6 +39,10 @@ class ExportPath(NamedTuple):
         return self.path.decode(errors="backslashreplace")
 
 
+# Stands for the snapshots of an export's other paths.
+SNAPSHOTS_PATH: Final = ExportPath(b".snapshots/top", is_writable=False)
+
+
 class Export(NamedTuple):
     name: str
     paths: tuple[ExportPath, ...]
@@ -54,6 +58,16 @@ class Export(NamedTuple):
     @property
     def is_writable(self) -> bool:
         return any(path.is_writable for path in self.paths)
+
+    @property
+    def in_snapshots(self) -> tuple[bytes, ...]:
+        """Those of its paths that snapshots have."""
+        return tuple(path.path for path in self.paths if path.tree != SECRETS)
+
+    @property
+    def reachable(self) -> tuple[ExportPath, ...]:
+        """Its paths, and their snapshots."""
+        return (*self.paths, SNAPSHOTS_PATH) if self.in_snapshots else self.paths
 
     def described(self) -> dict[str, Any]:
         """Returns the export as `aspen export list --json` shows it."""
@@ -85,7 +99,7 @@ def check_paths(paths: Sequence[ExportPath]) -> tuple[ExportPath, ...]:
     for given in paths:
         names = [name for name in given.path.split(b"/") if name not in (b"", b".")]
         path = given._replace(path=b"/".join(names))
-        if not names or names[0].decode(errors="replace") not in TREES:
+        if not names or names[0].decode(errors="replace") not in TREES[:SNAPSHOTS]:
             advice = "; clients use git over HTTPS" if names[:1] == [b"forge"] else ""
             raise errors.InvalidArgument(f"{given}: a path begins with files, kv or secrets{advice}")
         is_long = len(path.path) > PATH_BYTES_MAX or max(map(len, names)) > NAME_BYTES_MAX

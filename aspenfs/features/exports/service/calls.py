@@ -623,8 +623,6 @@ class ClientCall:
     ) -> int:
         source, target = self._readable(handle), self._writable(target_handle, target_offset)
         length = min(length, _COPY_BYTES_MAX, FILE_BYTES_MAX - max(offset, target_offset))
-        if source.path.tree != target.path.tree:
-            raise errors.NotSupported("a copy between trees is read and written")
         if source.number == target.number and abs(offset - target_offset) < length:
             raise errors.InvalidArgument("the ranges overlap")
         if length <= 0:

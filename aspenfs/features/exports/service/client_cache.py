@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.exports.core.export import FILES, KV, SECRETS, ExportPath
+from aspenfs.features.exports.core.export import FILES, KV, SECRETS, SNAPSHOTS, ExportPath
 from aspenfs.features.exports.core.protocol import PATH_ID_BYTES, TREE_SHIFT, Notice, Reference
 from aspenfs.features.exports.service.scopes import Scope
 from aspenfs.features.exports.service.session import HANDLES_MAX, Session
@@ -47,7 +47,7 @@ class ClientCache:
     def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
         self._session, self._notify, self._filesystem = session, notify, session.member.filesystem
         self.known: dict[int, Known] = {}  # by number, the oldest first
-        self._bases = {session.scopes[tree].tree: tree << TREE_SHIFT for tree in (FILES, KV)}
+        self._bases = {session.scopes[tree].tree: tree << TREE_SHIFT for tree in (FILES, KV, SNAPSHOTS)}
         # The inodes that were invalidated since the last answer, each with whether its data was. Only an
         # answer fills the client's cache, so it needs no second notice before that.
         self._invalidated: dict[int, bool] = {}
@@ -167,7 +167,7 @@ class ClientCache:
         base = self._bases[tree]
         if ino is not None:
             self.changed(self.known[base | ino], data)
-            if base:
+            if base == KV << TREE_SHIFT:
                 self.weigh(base | ino)
         elif parent is not None:
             directory = self.known[base | parent]

@@ -9,6 +9,8 @@ import stat
 from contextlib import suppress
 from typing import Final, Protocol
 
+import msgpack
+
 from aspenfs import errors
 from aspenfs.features.exports.core.export import Export, ExportPath
 from aspenfs.features.files.core import layout
@@ -16,6 +18,7 @@ from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.secrets.tree.tree import SecretsTree, UserPath
+from aspenfs.features.snapshots.tree.tree import STEM, TOP, SnapshotsTree, Window
 from aspenfs.kv.keys import KEYS
 from aspenfs.vfs.fronts import Fronts
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, Step, Tree
@@ -228,3 +231,36 @@ class SecretsScope:
         with suppress(UnicodeDecodeError):
             return self.tree.inode_at(UserPath(description.decode(), self._export.uid, self._export.gid))
         raise errors.Stale("not the path of a secret")
+
+
+class SnapshotsScope:
+    """An inode of .snapshots is described by its place, and by a digest of the export's paths: nothing in a
+    snapshot moves, so only a change of those can put it outside the export.
+    """
+
+    def __init__(self, tree: SnapshotsTree, export: Export) -> None:
+        self.tree, self._window = tree, Window(export.in_snapshots)
+        self._digest = hashlib.sha256(b"\0".join(export.in_snapshots)).digest()[:16]
+
+    async def root(self, path: ExportPath) -> int:
+        return self.tree.top(self._window)
+
+    def steps(self, path: ExportPath) -> list[Step]:
+        return []
+
+    def contains(self, path: ExportPath, ino: int) -> bool:
+        return True
+
+    def describe(self, ino: int) -> bytes:
+        if (place := self.tree.describe(ino)) is None:
+            return b""
+        revision, kind, key = place
+        key = None if kind == TOP else key[1] if kind == STEM else key  # without the window
+        return self._digest + bytes(msgpack.packb((revision, kind, key)))
+
+    def resolve(self, description: bytes) -> int:
+        if not description.startswith(self._digest):
+            raise errors.Stale("the export has other paths now")
+        revision, kind, key = msgpack.unpackb(description[len(self._digest) :])
+        key = tuple(self._window) if kind == TOP else (tuple(self._window), key) if kind == STEM else key
+        return self.tree.number((revision, kind, key))

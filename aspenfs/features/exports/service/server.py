@@ -30,6 +30,7 @@ from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import KIB, PEER_IDLE_MS
 from aspenfs.vfs.coherence import Coherence
@@ -58,6 +59,7 @@ class ClientServer:
             FilesScope(resources.part(FilesTree)),
             KvScope(resources.part(KVTree), filesystem.fronts),
             secrets,
+            resources.part(SnapshotsTree),
             resources.clock,
             filesystem.inodes.table("exports.handles"),
             resources.has_network,

@@ -18,10 +18,11 @@ from aspenfs.features.exports.core.export import SECRETS, ExportPath
 from aspenfs.features.exports.core.protocol import ino_of
 from aspenfs.features.exports.service.permissions import ExportUser
 from aspenfs.features.exports.service.registry import Grant
-from aspenfs.features.exports.service.scopes import FilesScope, KvScope, Scope, SecretsScope
+from aspenfs.features.exports.service.scopes import FilesScope, KvScope, Scope, SecretsScope, SnapshotsScope
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.tree.kv import SecretWriter
 from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.seams import Clock
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
@@ -48,6 +49,7 @@ class Member(NamedTuple):
     files: FilesScope
     kv: KvScope
     secrets: SecretsTree
+    snapshots: SnapshotsTree
     clock: Clock
     records: dict[tuple[bytes, int], Any]
     has_locks: bool  # otherwise the member's kernel keeps its locks to itself
@@ -96,11 +98,12 @@ class Session:
         """Prepares the session for a new connection from the host `remote`."""
         member, export = self.member, grant.stored.export
         self.grant, self.user = grant, ExportUser(export.uid, export.gid)
-        self.paths = {path.id: path for path in export.paths}
+        self.paths = {path.id: path for path in export.reachable}
         caller = CallerCredentials(grant.identity.shown, remote=remote, client=grant.client)
         secrets = SecretsScope(member.secrets.for_client(caller), export, self.user)
         is_same = self.is_admitted and remote == self._remote  # its drafts stay visible
-        self.scopes = member.files, member.kv, self.scopes[SECRETS] if is_same else secrets
+        snapshots = SnapshotsScope(member.snapshots, export)
+        self.scopes = member.files, member.kv, self.scopes[SECRETS] if is_same else secrets, snapshots
         self.is_admitted, self._remote = True, remote
 
     def owner_of(self, owner: int) -> int:

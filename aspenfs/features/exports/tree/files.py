@@ -417,7 +417,7 @@ class RemoteFile(OpenFile):
     async def copy(
         self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool
     ) -> int:
-        assert isinstance(target, RemoteFile)  # it is of the same tree
+        assert isinstance(target, RemoteFile)  # as each file of a client
         return await target.copy_from(self, offset, target_offset, length)
 
     async def copy_from(self, source: "RemoteFile", offset: int, target_offset: int, length: int) -> int:

@@ -70,7 +70,7 @@ class RemoteInodes:
     def show(self, export: Export) -> None:
         """Builds the stems of an export, in place of any earlier ones."""
         self.stems = {ino: {} for ino in (ROOT, *self._stem_numbers.values())}
-        for path in export.paths:
+        for path in export.reachable:
             if path.tree != self.tree:
                 continue
             if not path.names:  # the whole tree
