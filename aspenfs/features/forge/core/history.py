@@ -91,7 +91,7 @@ class BlameLine(NamedTuple):
     text: bytes  # without its newline
 
 
-# Keys begin with the repository's id: knowing an object id must not open another repository's object.
+# Keys begin with `Repository.cache_key`: knowing an object id must not open another repository's object.
 _commits: Final = Lru[Hashable, Commit].of_bytes(8 * MIB)
 _trees: Final = Lru[Hashable, Mapping[bytes, GitTreeEntry]].of_bytes(64 * MIB)
 _outputs: Final = Lru[Hashable, GitOutput].of_bytes(2 * OUTPUT_BYTES_MAX)
@@ -163,7 +163,7 @@ class GitHistory:
     async def peel(self, identity: bytes) -> tuple[int, bytes]:
         """Returns the type and id of an object, after following annotated tags to their target."""
         for _ in range(_NESTING_MAX):
-            if _commits.get((self._repository.id, identity)) is not None:
+            if _commits.get((self._repository.cache_key, identity)) is not None:
                 return COMMIT, identity
             kind = await (await self._locate(identity)).type()
             if kind != TAG:
@@ -196,7 +196,7 @@ class GitHistory:
         return await (await self._locate(identity)).open()
 
     async def commit(self, identity: bytes) -> Commit:
-        key = self._repository.id, identity
+        key = self._repository.cache_key, identity
         found = _commits.get(key)
         if found is None:
             found = parse_commit(identity, await self._whole(identity, COMMIT))
@@ -208,7 +208,7 @@ class GitHistory:
 
         Names that git refuses to check out, such as `..` and `.git`, are left out.
         """
-        key = self._repository.id, tree
+        key = self._repository.cache_key, tree
         known = {} if tree == EMPTY_TREE else _trees.get(key)
         if known is not None:
             return known
@@ -334,7 +334,7 @@ class GitHistory:
             raise errors.NotFound(f"there is no {path.decode(errors='replace')!r}")
         if path := path.strip(b"/"):
             arguments = (*arguments, "--", path)
-        key = self._repository.id, arguments, bytes_max
+        key = self._repository.cache_key, arguments, bytes_max
         output = _outputs.get(key)
         if output is None:
             plain = "--literal-pathspecs", "--no-replace-objects", "-c", "core.quotePath=false"

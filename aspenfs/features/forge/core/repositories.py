@@ -56,10 +56,16 @@ class Forge:
         entropy: Entropy,
         host: Callable[[], str],
         merger: Merger | None = None,
+        snapshot: int = 0,
     ) -> None:
         self._merger = merger
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
         self._open: dict[bytes, Repository] = {}
+        self._snapshot = snapshot
+
+    def as_of(self, old: Store, clock: Clock) -> "Forge":
+        """Returns the repositories in `old`, which reads a snapshot of this store. Use them only to read."""
+        return Forge(old, self.chunks, clock, self._entropy, self.host, snapshot=old.revision)
 
     def apply(self, revision: int, events: Sequence[Event], origin: object = None) -> None:
         """Passes changes of the store on to the open repositories. It is registered as an observer of the
@@ -94,7 +100,7 @@ class Forge:
         if found is None:
             if self.store.get(rows.SETTINGS + identity) is None:
                 raise errors.Stale("the repository was deleted")
-            found = self._open[identity] = Repository(self.store, self.chunks, identity)
+            found = self._open[identity] = Repository(self.store, self.chunks, identity, self._snapshot)
         return found
 
     def find(self, name: str) -> Repository:

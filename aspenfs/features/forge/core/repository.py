@@ -82,8 +82,9 @@ class Refs:
 class Repository:
     """One repository's refs, settings and objects. Its methods take object ids as 20 bytes, not in hex."""
 
-    def __init__(self, store: Store, chunks: RefcountedChunks, identity: bytes) -> None:
+    def __init__(self, store: Store, chunks: RefcountedChunks, identity: bytes, snapshot: int = 0) -> None:
         self.store, self.chunks, self.id = store, chunks, identity
+        self.cache_key = identity, snapshot  # the revision of a snapshot, which has other objects
         self.refs = Refs(store, identity)
         self.git_objects = GitObjectStore(store, chunks, identity, exists(rows.SETTINGS + identity))
         self.collection = gc_state.GcCoordinator(store, identity)

@@ -57,7 +57,10 @@ class _Entry:
 
     @property
     def is_obsolete(self) -> bool:
-        record = self.store.get(self.row)
+        try:
+            record = self.store.get(self.row)
+        except errors.Stale:  # the store reads a snapshot that has been deleted
+            return True
         return record is None or bool(read_storage_record(record.value).retired_ns)
 
 

@@ -3,17 +3,20 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
+from aspenfs import errors
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.forge.tree.tree import ForgeTree
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
-from aspenfs.features.snapshots.service import keys
+from aspenfs.features.snapshots.service import keys, repositories_diff
 from aspenfs.features.snapshots.service.files_diff import FilesDiff
 from aspenfs.features.snapshots.service.files_restore import FilesRestore
 from aspenfs.features.snapshots.service.job import Diff, Restore
 from aspenfs.features.snapshots.tree.files import FilesReader, OldFiles
 from aspenfs.features.snapshots.tree.keys import OldKeys
 from aspenfs.features.snapshots.tree.nodes import Part
+from aspenfs.features.snapshots.tree.repositories import OldRepositories
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 
 
@@ -25,7 +28,7 @@ class TreeSupport(NamedTuple):
 
 def supported(resources: Resources) -> Mapping[bytes, TreeSupport]:
     """Returns what snapshots need of each tree, by its name."""
-    return {b"files": _files(resources), b"kv": _keys(resources)}
+    return {b"files": _files(resources), b"kv": _keys(resources), b"forge": _repositories(resources)}
 
 
 def make_tree(resources: Resources) -> SnapshotsTree:
@@ -68,3 +71,15 @@ def _keys(resources: Resources) -> TreeSupport:
         return OldKeys(rows, space, snapshot.time_ns, resources.chunks.yield_to_loop)
 
     return TreeSupport(part, keys.diff, lambda job: keys.KeysRestore(job, store).run())
+
+
+def _repositories(resources: Resources) -> TreeSupport:
+    tree = resources.part(ForgeTree)
+
+    def part(snapshot: Snapshot) -> OldRepositories:
+        return OldRepositories(snapshot, tree, resources.mount.barrier)
+
+    async def restore(job: Restore) -> None:
+        raise errors.NotSupported("clone the repository from the snapshot, and push what you need")
+
+    return TreeSupport(part, repositories_diff.diff, restore)

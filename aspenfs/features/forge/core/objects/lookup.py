@@ -1,6 +1,6 @@
 """Locates a git object in a repository, and reads its type, its size and its bytes, whole or in ranges."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -33,7 +33,7 @@ from aspenfs.limits import MIB
 
 WHOLE_BYTES_MAX: Final = MIB  # a larger object is read in parts
 # Shared by all readers of an object.
-_in_use: Final = WeakValueDictionary[tuple[bytes, bytes], LargeObjectReader]()
+_in_use: Final = WeakValueDictionary[Hashable, LargeObjectReader]()
 
 
 class GitObjectReader(Protocol):
@@ -94,7 +94,7 @@ class GitObjectLocation(NamedTuple):
                 pass  # itself, or one of its bases
         elif await self.size() <= WHOLE_BYTES_MAX:
             return InMemoryObjectReader((await read_loose(content)).content)
-        key = self.row, self.name
+        key = repository.cache_key, self.row, self.name
         return _in_use.get(key) or _in_use.setdefault(key, await self._large())
 
     async def _large(self) -> LargeObjectReader:

@@ -35,7 +35,7 @@ _ITEM: Final = re.compile(rb"([1-9][0-9]{0,9})(-[^.]*)?")
 _COMMENT: Final = re.compile(rb"([0-9]{4})-.*\.md")
 
 
-def _name_of(item: TrackerItem) -> bytes:
+def item_name(item: TrackerItem) -> bytes:
     return f"{item.number}-{slug(item.title)}".rstrip("-").encode()
 
 
@@ -61,15 +61,15 @@ class ItemListDirectory(EditableDirectory):
             found = await tracker.items(self.kind, author=self.view.who(caller).name, limit=1)
         if not found:
             raise errors.NotFound(name)
-        if name == _name_of(found[0]):
+        if name == item_name(found[0]):
             return self.directory(found[0].number)
-        return BrowseSymlink(self.view, (self.key, name), _name_of(found[0]), found[0].created_ns)
+        return BrowseSymlink(self.view, (self.key, name), item_name(found[0]), found[0].created_ns)
 
     async def names(self) -> Sequence[bytes]:
         tracker, listed = self.view.tracker, self._listed
         if listed[0] != (revision := tracker.store.revision):
             pages = [await tracker.items(self.kind, state, limit=LISTED_MAX) for state in STATES]
-            names = {item.number: _name_of(item) for page in pages for item in page}
+            names = {item.number: item_name(item) for page in pages for item in page}
             listed = self._listed = revision, [*self.fields(), *names.values()]
         return listed[1]
 

@@ -1,0 +1,141 @@
+"""Shows forge/ as it was at a snapshot, with the nodes of `features/forge/tree/` on the snapshot's rows.
+
+Those nodes are used without a caller and without their access checks, which would apply the former policy.
+The present one is checked here. The kernel caches no attributes of a repository's directories, so it asks as
+the caller before it enters one.
+"""
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import no_pause
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.tree.bare.files import BareDirectory, GitDirectory
+from aspenfs.features.forge.tree.bare.local_files import LocalFileTable
+from aspenfs.features.forge.tree.browse.root import BrowseRoot
+from aspenfs.features.forge.tree.folders import RepositoryFolder
+from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
+from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.features.forge.tree.tree import ForgeTree
+from aspenfs.features.snapshots.core.catalog import Snapshot
+from aspenfs.features.snapshots.tree.nodes import Node
+from aspenfs.vfs.tree import Attr, Caller, OpenFile
+
+KIND: Final = b"forge"
+
+
+class _StoppedClock(NamedTuple):
+    at_ns: int
+
+    def time_ns(self) -> int:
+        return self.at_ns
+
+    def monotonic_ns(self) -> int:
+        return 0
+
+
+class _Daemon:
+    """The `Caller` for a file that the previous daemon has opened."""
+
+    uid = gid = pid = umask = 0
+
+
+def old_forge(live: Forge, snapshot: Snapshot) -> Forge:
+    """Returns the repositories of a snapshot, for reading."""
+    return live.as_of(snapshot.reader(live.store).as_store, _StoppedClock(snapshot.time_ns))
+
+
+class OldRepositories:
+    """The `Part` for forge/. A node's key is its path below forge/, with a slash before each name."""
+
+    def __init__(self, snapshot: Snapshot, live: ForgeTree, barrier: Callable[[], Awaitable[None]]) -> None:
+        self.forge, self._live, self._barrier = old_forge(live.forge, snapshot), live, barrier
+        self._areas: dict[bytes, MountedRepository] = {}
+
+    def _area(self, name: str) -> MountedRepository:
+        forge, live, identity = self.forge, self._live, self.forge.find(name).id
+        if identity not in self._areas:
+            owner = ApparentOwner(forge.clock.monotonic_ns, lambda: None, UserIds(0, 0))
+            local = LocalFileTable(identity, {})
+            area = MountedRepository(forge, identity, live.host, live.people, no_pause, owner, local)
+            area.note_refs()  # or its first lookup of a ref would change the times
+            self._areas[identity] = area
+        return self._areas[identity]
+
+    async def root(self) -> Node:
+        return RepositoryNode(self, RepositoryFolder(self.forge, self._area, no_pause), b"", b"")
+
+    async def node(self, key: bytes) -> Node:
+        node = await self.root()
+        for name in key.split(b"/")[1:]:
+            node = await node.find(name, None)
+        return node
+
+    async def admit(self, identity: bytes, caller: Caller | None, *, waits: bool = False) -> None:
+        """Raises AccessDenied unless the caller may read the repository now. With `waits` it first waits for
+        a barrier, since another host may have changed the readers.
+        """
+        if not identity or caller is None or not caller.uid:
+            return
+        if waits:
+            await self._barrier()
+        with suppress(errors.Stale):
+            settings = self._live.forge.by_id(identity).settings
+            if not settings.deleted and settings.may_read(self._live.people.who(caller.uid, caller.gid)):
+                return
+        raise errors.AccessDenied("not a reader of this repository, or it was deleted")
+
+
+class RepositoryNode(Node):
+    """Wraps a node of forge/. `identity` is the id of its repository, and empty for a folder of them."""
+
+    def __init__(self, part: OldRepositories, inner: ForgeNode, path: bytes, identity: bytes) -> None:
+        self._part, self._inner, self._identity = part, inner, identity
+        self.place, self.attr = (part.forge.store.revision, KIND, path), self._attr(None)
+        self._names: Sequence[bytes] = ()
+        if identity and (stat.S_ISDIR(self.attr.mode) or not inner.kept.attr_timeout_s):
+            self.attr_timeout_s = 0.0  # a computed file has its size only once it was opened
+
+    def _attr(self, caller: Caller | None) -> Attr:
+        attr = self._inner.attr(0)
+        if caller is not None and isinstance(self._inner, BareDirectory):  # git refuses another user's
+            attr = attr._replace(uid=caller.uid, gid=caller.gid)
+        return attr if stat.S_ISLNK(attr.mode) else attr._replace(mode=attr.mode & ~0o022)
+
+    async def refresh(self, caller: Caller | None) -> None:
+        if stat.S_ISDIR(self.attr.mode):
+            is_top = isinstance(self._inner, GitDirectory | BrowseRoot)
+            await self._part.admit(self._identity, caller, waits=is_top)
+        self.attr = self._attr(caller)
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        await self._part.admit(self._identity, caller)
+        if caller is None:  # a page of a listing may have hundreds of names
+            await self._part.forge.chunks.yield_to_loop()
+        inner, identity = await self._inner.find(name, None), self._identity
+        if isinstance(inner, GitDirectory):
+            identity = inner.area.id
+        elif isinstance(inner, BrowseRoot):
+            identity = inner.view.area.id
+        return RepositoryNode(self._part, inner, b"%b/%b" % (self.place[2], name), identity)
+
+    async def prepare_listing(self) -> None:
+        self._names = self._names or sorted(await self._inner.names())
+
+    def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        start = behind or 0
+        return self._names[start : start + limit], start + limit if start + limit < len(self._names) else None
+
+    async def open(self, caller: Caller | None) -> OpenFile:
+        await self._part.admit(self._identity, caller)
+        return await self._inner.open(os.O_RDONLY, caller or _Daemon())
+
+    async def readlink(self) -> bytes:
+        return await self._inner.readlink()
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return self._inner.xattrs()
