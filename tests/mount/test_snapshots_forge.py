@@ -1,5 +1,9 @@
-"""Repositories in snapshots, as git and the users of a mount see them."""
+"""Repositories in snapshots, as git and the users of a mount see them.
 
+The tests share one scene, and each goes on from the state that the former has left.
+"""
+
+import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -144,3 +148,58 @@ def test_diff_names_repositories_refs_and_issues(scene: Scene) -> None:
         "+ forge/added/",
     ]
     aspen("forge", "rename", "moved", "team/demo")
+    aspen("forge", "set", "team/demo", "--unprotect", "main")
+
+
+def restore(scene: Scene, *arguments: str) -> dict[str, str]:
+    """What was done to each path, or why it was skipped."""
+    said = scene.mount.aspen("snapshot", "restore", "s", *arguments, "--verbose", "--json", check=False)
+    return {one["path"]: one.get("reason", one["action"]) for one in json.loads(said)["entries"]}
+
+
+def test_refs_come_back_with_their_objects_by_the_rules_of_now(scene: Scene) -> None:
+    aspen, top, work = scene.mount.aspen, "forge/team/demo", scene.work
+    main, policy = f"{top}/branches/main", f"{top}/policy.toml"
+    assert restore(scene, main) == {main: "it differs from the snapshot"}
+    aspen("forge", "set", "team/demo", "--protect", "main")
+    assert "--unprotect" in restore(scene, main, "--overwrite")[main]
+    assert restore(scene, f"{top}/tags", "--dry-run") == {f"{top}/tags/v1": "restored"}
+    assert restore(scene, f"{top}/branches/a", "--to", f"{top}.git/refs/heads/c") == {
+        f"{top}/branches/c/b": "restored"
+    }
+    assert run(
+        work, "git", "-C", scene.bare, "cat-file", "-e", scene.first
+    ).returncode  # nothing needs it yet
+    assert "only by this path" in restore(scene, top, "--overwrite")[policy]
+    assert restore(scene, policy, "--overwrite") == {policy: "overwritten"}
+    assert restore(scene, f"{top}.git", "--overwrite", "--delete") == {
+        main: "overwritten",
+        f"{top}/branches/c/b": "deleted",
+        f"{top}/branches/new": "deleted",
+    }
+    assert git(work, "ls-remote", scene.bare) == git(work, "ls-remote", str(scene.old / "team/demo.git"))
+    assert f"{scene.second}\t{scene.first}" in (scene.live / "team/demo/reflog").read_text()
+    aspen("forge", "fsck", "team/demo")
+
+
+def test_repositories_come_back_whole_and_outlive_the_snapshot(scene: Scene) -> None:
+    aspen = scene.mount.aspen
+    assert restore(scene, "forge/gone", "--to", "forge/old/gone") == {"forge/old/gone/": "restored"}
+    assert restore(scene, "forge/gone", "--to", "forge/old/gone") == {}
+    aspen("forge", "rename", "empty", "gone")
+    assert "another repository" in restore(scene, "forge/gone", "--overwrite")["forge/gone/"]
+    aspen("forge", "delete", "gone", "--yes")
+    aspen("forge", "rename", "team/demo", "moved")
+    assert restore(scene, "forge", "--delete") == {
+        "forge/added/": "deleted",
+        "forge/old/gone/": "deleted",
+        "forge/team/demo/": "restored",
+        "forge/gone/": "restored",
+    }
+    assert aspen("snapshot", "diff", "s") == b"M forge/team/demo/issues/1-a-bug/\n"
+    aspen("check")
+    aspen("snapshot", "delete", "s", "t")
+    aspen("check")
+    aspen("forge", "fsck", "gone")
+    copies = str(scene.copy / "gone"), str(scene.live / "gone")
+    assert run(scene.work, "diff", "-r", "--no-dereference", *copies).stdout == b""

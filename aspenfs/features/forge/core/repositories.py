@@ -26,9 +26,12 @@ from aspenfs.features.forge.core.validation import check_line
 from aspenfs.kv import levels
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
+    EQUAL,
     Compare,
     Event,
+    Operation,
     absent,
+    compare_value,
     delete,
     delete_range,
     prefix_end,
@@ -40,6 +43,7 @@ from aspenfs.seams import Clock, Entropy
 # Release 0.1.0 finds no row that names the chunks of packs, so its `aspen check --repair` would free them.
 LEVEL: Final = levels.FIRST + 1
 SWEPT_ROWS: Final = 200  # by one transaction
+ABANDONED_NS: Final = 300 * 1_000_000_000  # after the last transaction of an unfinished copy
 
 
 class Forge:
@@ -137,18 +141,25 @@ class Forge:
         )
         wanted = change_settings(replace(first, is_branch_chosen=is_chosen), settings)
         await self.store.require_level(LEVEL)
-        identity = self._entropy.random_bytes(rows.ID_BYTES)
-        result = await self.store.txn(
-            [absent(rows.SETTINGS + identity), absent(rows.NAME + name.encode()), *self._apart(name)],
-            [
-                put(rows.NAME + name.encode(), identity),
-                put(rows.SETTINGS + identity, pack_settings(wanted)),
-                put(rows.REF + identity + b"HEAD", head),
-            ],
+        identity = self.new_id()
+        await self.publish(
+            identity, wanted, absent(rows.SETTINGS + identity), [put(rows.REF + identity + b"HEAD", head)]
         )
-        if not result.succeeded:
-            self._explain(name)
         return self.by_id(identity)
+
+    def new_id(self) -> bytes:
+        return self._entropy.random_bytes(rows.ID_BYTES)
+
+    async def publish(
+        self, identity: bytes, settings: RepositorySettings, same: Compare, also: Sequence[Operation]
+    ) -> None:
+        """Gives a new repository its settings and its name, in one transaction with `same` and `also`. Raises
+        AlreadyExists if the name is taken.
+        """
+        key, row = rows.NAME + settings.name.encode(), put(rows.SETTINGS + identity, pack_settings(settings))
+        compares = [same, absent(key), *self._apart(settings.name)]
+        if not (await self.store.txn(compares, [put(key, identity), row, *also])).succeeded:
+            self._explain(settings.name)
 
     def _apart(self, name: str) -> list[Compare]:
         """Returns the compares that keep a name such as `team` from being both a repository and a folder."""
@@ -157,12 +168,18 @@ class Forge:
         above = [absent(rows.NAME + "/".join(parts[:count]).encode()) for count in range(1, len(parts))]
         return [*above, range_empty(start, prefix_end(start))]
 
-    def _explain(self, name: str) -> None:
+    def obstacle(self, name: str) -> str:
+        """Returns why no new repository can have this name, or an empty string."""
         if self.store.get(rows.NAME + name.encode()) is not None:
-            raise errors.AlreadyExists(f"there is a repository {name} already")
+            return f"there is a repository {name} already"
         if self.names(name):
-            raise errors.AlreadyExists(f"{name} is a folder: {self.names(name)[0]} lies in it")
-        raise errors.AlreadyExists(f"a part of {name} is a repository, and no folder")
+            return f"{name} is a folder: {self.names(name)[0]} lies in it"
+        if any(self.store.get(rows.NAME + name[:at].encode()) for at, one in enumerate(name) if one == "/"):
+            return f"a part of {name} is a repository, and no folder"
+        return ""
+
+    def _explain(self, name: str) -> None:
+        raise errors.AlreadyExists(self.obstacle(name) or f"{name} was taken a moment ago: try again")
 
     async def change(self, name: str, who: Principal, **settings: Any) -> RepositorySettings:
         """Changes the default `branch` and the settings that `change_settings` accepts. Only admins may do
@@ -255,9 +272,21 @@ class Forge:
         await self.store.txn([], [delete(kind + identity) for kind in last])
 
     async def sweep_deleted(self) -> None:
-        """Finishes the deletions that were interrupted when a node stopped."""
+        """Finishes the deletions that were interrupted when a node stopped, and removes abandoned copies.
+
+        A copy from a snapshot has no name until it is complete. Each of its transactions compares its
+        settings, and puts the time into them.
+        """
         for key, record in self.store.range(rows.SETTINGS, prefix_end(rows.SETTINGS)):
-            if read_settings(record.value).deleted and self.store.get(key) is not None:
+            settings = read_settings(record.value)
+            if not settings.name:
+                if abs(self.clock.time_ns() - settings.created_ns) < ABANDONED_NS:
+                    continue
+                same = compare_value(key, EQUAL, record.value)
+                ended = put(key, pack_settings(replace(settings, name="an abandoned copy")))
+                if not (await self.store.txn([same], [ended])).succeeded:
+                    continue
+            if settings.deleted and self.store.get(key) is not None:
                 await self.sweep(self.by_id(key[len(rows.SETTINGS) :]))
 
 

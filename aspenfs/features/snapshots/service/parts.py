@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
-from aspenfs import errors
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.tree.tree import ForgeTree
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.resources import Resources
@@ -13,6 +13,7 @@ from aspenfs.features.snapshots.service import keys, repositories_diff
 from aspenfs.features.snapshots.service.files_diff import FilesDiff
 from aspenfs.features.snapshots.service.files_restore import FilesRestore
 from aspenfs.features.snapshots.service.job import Diff, Restore
+from aspenfs.features.snapshots.service.repositories_restore import RepositoriesRestore
 from aspenfs.features.snapshots.tree.files import FilesReader, OldFiles
 from aspenfs.features.snapshots.tree.keys import OldKeys
 from aspenfs.features.snapshots.tree.nodes import Part
@@ -79,7 +80,8 @@ def _repositories(resources: Resources) -> TreeSupport:
     def part(snapshot: Snapshot) -> OldRepositories:
         return OldRepositories(snapshot, tree, resources.mount.barrier)
 
-    async def restore(job: Restore) -> None:
-        raise errors.NotSupported("clone the repository from the snapshot, and push what you need")
+    def restore(job: Restore) -> Awaitable[None]:
+        assert isinstance(tree.host, GitHost)
+        return RepositoriesRestore(job, tree.forge, tree.host).run()
 
     return TreeSupport(part, repositories_diff.diff, restore)

@@ -1,0 +1,277 @@
+"""Restores a path of forge/: repositories that are missing as copies, and refs by the usual update."""
+
+import os
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core import policy_file
+from aspenfs.features.forge.core.branch_protection import rules_of
+from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, SUFFIX, TAGS, check_ref, check_repository
+from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
+from aspenfs.features.forge.core.refs.ancestry import is_ancestor
+from aspenfs.features.forge.core.refs.update import change_refs
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.pack_cache import while_room_lasts
+from aspenfs.features.forge.service.scratch import ScratchRepository
+from aspenfs.features.snapshots.service.job import (
+    DELETED,
+    DIFFERS,
+    OVERWRITTEN,
+    RESTORED,
+    SKIPPED,
+    UNCHANGED,
+    PresentRows,
+    Restore,
+    shown,
+)
+from aspenfs.features.snapshots.service.repositories import (
+    DESCRIPTION,
+    HEAD,
+    POLICY,
+    REFS,
+    ids_by_name,
+    is_within,
+    path_of,
+    subject_of,
+)
+from aspenfs.features.snapshots.service.repository_copy import RepositoryCopy
+from aspenfs.features.snapshots.tree.repositories import KIND, old_forge
+
+_REFUSALS: Final = errors.NotPermitted, errors.AlreadyExists, errors.InvalidArgument, errors.Stale
+_BEAT_S: Final = 0.25
+_WAY_OUT: Final = "restore it beside with --to, or first lift its rule with `aspen forge set --unprotect`"
+
+
+class RepositoriesRestore:
+    """One restore. It acts as root, whom the rules of refs bind too."""
+
+    def __init__(self, job: Restore, forge: Forge, host: GitHost) -> None:
+        self._job, self._report, self._forge, self._host = job, job.report, forge, host
+        self._old, self._who = old_forge(forge, job.snapshot), ROOT_USER._replace(host=forge.host())
+
+    async def run(self) -> None:
+        job = self._job
+        before = await ids_by_name(job.old, self._report)
+        now = await ids_by_name(PresentRows(self._forge.store), self._report)
+        subjects = {name: one for name in before if (one := subject_of(name, job.names)) is not None}
+        if job.names and not subjects:
+            raise self._not_found()
+        if any(subjects.values()):
+            [(name, subject)] = subjects.items()
+            await self._restore_part(self._old.by_id(before[name]), subject, now)
+        else:
+            await self._restore_all({name: before[name] for name in subjects}, now)
+        await self._forge.store.committed()
+
+    def _not_found(self, advice: str = "") -> errors.NotFound:
+        job = self._job
+        return errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}{advice}")
+
+    async def _change(
+        self, action: str, path: bytes, change: Callable[[], Awaitable[object]], advice: str = ""
+    ) -> bool:
+        """Makes a change, unless this is a dry run, and reports it. Returns False if it was refused."""
+        try:
+            if not self._job.is_dry_run:
+                await change()
+        except _REFUSALS as error:
+            self._job.old.check()
+            is_rule = advice and isinstance(error, errors.NotPermitted)
+            await self._report.note(SKIPPED, path, reason=f"{error}; {advice}" if is_rule else str(error))
+            return False
+        await self._report.note(action, path)
+        return True
+
+    async def _reporting(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Runs long work that reports nothing, and keeps the client from timing out."""
+
+        async def beat() -> None:
+            while True:
+                await trio.sleep(_BEAT_S)
+                await self._report.pause()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(beat)
+                await work()
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
+
+    # --- whole repositories ---
+
+    async def _restore_all(self, sources: Mapping[bytes, bytes], now: dict[bytes, bytes]) -> None:
+        job, forge = self._job, self._forge
+        top, to = (b"/".join(names).removesuffix(SUFFIX.encode()) for names in (job.names, job.to))
+        targets = {}
+        for name, identity in sources.items():
+            target = b"/".join(filter(None, (to, name.removeprefix(top).lstrip(b"/"))))
+            targets[check_repository(os.fsdecode(target)).encode()] = identity
+        if job.deletes and top not in sources:
+            await self._remove_others(to, targets, now)
+        for name, identity in targets.items():
+            old, path = self._old.by_id(identity), path_of(name)
+            if name not in now:
+                if reason := forge.obstacle(name.decode()):
+                    await self._report.note(SKIPPED, path, reason=f"{reason}: choose another name with --to")
+                else:
+                    await self._change(
+                        RESTORED, path, partial(RepositoryCopy(job, forge, old).run, name.decode())
+                    )
+            elif (live := forge.by_id(now[name])).settings.created_ns != old.settings.created_ns:
+                reason = "another repository has this name now: rename or delete that, or use --to"
+                await self._report.note(SKIPPED, path, reason=reason)
+            else:
+                for subject in (REFS, HEAD):  # a new branch may become the default one
+                    await self._restore_refs(old, subject, live, subject)
+                await self._restore_setting(old, live, DESCRIPTION, job.overwrites)
+                await self._restore_setting(old, live, POLICY, False)
+
+    async def _remove_others(
+        self, folder: bytes, targets: Mapping[bytes, bytes], now: dict[bytes, bytes]
+    ) -> None:
+        """Deletes the repositories in a folder that are no targets. One that was renamed gets its name back
+        instead, and so keeps its later issues.
+        """
+        forge, names = self._forge, {identity: name for name, identity in targets.items()}
+        others = [name for name in now if name not in targets and name != folder and is_within(name, folder)]
+        for name in sorted(others, key=lambda name: now[name] in names):
+            if (former := names.get(now[name])) is None:
+                deleting = partial(forge.delete, name.decode(), self._who)
+                await self._change(DELETED, path_of(name), partial(self._reporting, deleting))
+            elif await self._change(
+                RESTORED, path_of(former), partial(forge.rename, name.decode(), former.decode(), self._who)
+            ):
+                now[former] = now[name]
+
+    # --- parts of a repository that exists ---
+
+    async def _restore_part(self, old: Repository, subject: bytes, now: Mapping[bytes, bytes]) -> None:
+        job, source = self._job, shown(KIND, self._job.names)
+        top, is_ref = shown(KIND, [old.settings.name.encode()]), is_within(subject, REFS)
+        if not is_ref and subject not in (HEAD, POLICY, DESCRIPTION):
+            raise errors.InvalidArgument(
+                f"issues and patches are never rolled back: read {source} in .snapshots, or restore {top} "
+                f"with --to {top}-old"
+            )
+        if is_ref and subject.count(b"/") > 1 and not _refs_within(old, subject):
+            raise self._not_found(" as a ref: restore a whole branch, or copy its files with cp")
+        found = [(name, one) for name in now if (one := subject_of(name, job.to))]
+        if not found:
+            raise errors.NotFound(
+                f"{shown(KIND, job.to)} is in no repository that exists now: restore {top} as a whole, or "
+                "name a path in another repository with --to"
+            )
+        live, to = self._forge.by_id(now[found[0][0]]), found[0][1]
+        if to != subject and not (is_ref and is_within(to, REFS)):
+            raise errors.InvalidArgument(
+                f"{source} cannot become {shown(KIND, job.to)}: name one of its kind"
+            )
+        if subject in (POLICY, DESCRIPTION):
+            await self._restore_setting(old, live, subject, job.overwrites)
+        else:
+            await self._restore_refs(old, subject, live, to)
+
+    async def _restore_setting(
+        self, old: Repository, live: Repository, subject: bytes, overwrites: bool
+    ) -> None:
+        forge, name, settings = self._forge, live.settings.name, (old.settings, live.settings)
+        path = path_of(name.encode(), subject)
+        change: Callable[[], Awaitable[object]]
+        if subject == POLICY:
+            wanted, present = map(policy_file.render, settings)
+            change = partial(forge.set_policy, name, self._who, wanted, present)
+        else:
+            wanted, present = (one.description for one in settings)
+            change = partial(forge.change, name, self._who, description=wanted)
+        if wanted == present:
+            await self._report.note(UNCHANGED, path)
+        elif overwrites:
+            await self._change(OVERWRITTEN, path, change)
+        else:
+            advice = ", and is restored only by this path, with --overwrite" * (subject == POLICY)
+            await self._report.note(SKIPPED, path, reason=DIFFERS + advice)
+
+    async def _restore_refs(self, old: Repository, subject: bytes, live: Repository, to: bytes) -> None:
+        """Restores a ref or a folder of refs. Deletions come first, since they may free a name."""
+        job, path = self._job, partial(path_of, live.settings.name.encode())
+        wanted = {
+            to + name.removeprefix(subject): value for name, value in _refs_within(old, subject).items()
+        }
+        others = [name for name in _refs_within(live, to) if name not in wanted] if job.deletes else []
+        changes = []
+        for name in (*others, *wanted):
+            change = RefChange(name, live.refs.get(name), wanted.get(name))
+            if to == REFS and name.startswith(PATCHES):
+                await self._report.pause()
+            elif change.old == change.new:
+                await self._report.note(UNCHANGED, path(name))
+            elif change.old and change.new and not job.overwrites:
+                await self._report.note(SKIPPED, path(name), reason=DIFFERS)
+            elif await _is_protected(old, live, change):
+                await self._report.note(SKIPPED, path(name), reason=f"it is protected: {_WAY_OUT}")
+            else:
+                changes.append(change._replace(name=check_ref(name)))
+                await self._report.pause()
+        if not job.is_dry_run:
+            values = {one.new for one in changes if one.new and OBJECT_ID.fullmatch(one.new)}
+            await self._reporting(partial(self._bring_objects, old, live, values))
+        for change in changes:
+            action = DELETED if change.new is None else OVERWRITTEN if change.old else RESTORED
+            update = partial(change_refs, live, [change], self._who, self._forge.clock.time_ns())
+            await self._change(action, path(change.name), update, _WAY_OUT)
+
+    async def _bring_objects(self, old: Repository, live: Repository, values: Collection[bytes]) -> None:
+        """Stores the objects that `values` lead to and `live` lacks, as one pack and as a push does.
+
+        The snapshot's own packs would also bring back other objects, which may have been dropped on purpose.
+        """
+        host, began_ns, missing = self._host, self._forge.clock.time_ns(), list[bytes]()
+        for value in values:
+            if await live.find(bytes.fromhex(value.decode())) is None:
+                missing.append(value + b"\n")
+            await live.chunks.yield_to_loop()
+        if not missing:
+            return
+        async with host.git.of(old) as source, host.git.of(live) as path:
+            (path / "objects/info").mkdir()
+            (path / "objects/info/alternates").write_bytes(bytes(source.absolute() / "objects"))
+            both, packs = ScratchRepository(path), list[Path]()
+            tips = b"".join(missing) + await both.git("for-each-ref", "--format=^%(objectname)")
+
+            async def pack() -> None:
+                packs.extend(await both.pack("--revs", stdin=tips))
+
+            await while_room_lasts(path, pack)
+            for made in packs:
+                await host.take_pack(live, made, began_ns)
+                self._report.bytes += made.stat().st_size
+
+
+def _refs_within(repository: Repository, subject: bytes) -> dict[bytes, bytes]:
+    refs = repository.refs
+    return {name: refs.known[name] for name in refs.below(subject) if is_within(name, subject)}
+
+
+async def _is_protected(old: Repository, live: Repository, change: RefChange) -> bool:
+    """Whether a change would take history from a protected ref. `change_refs` finds that too, but only after
+    the objects are back, and not in a dry run.
+    """
+    name, present, wanted = change
+    if present is None or not any(rule.keeps_history for rule in rules_of(live, live.settings, name)):
+        return False
+    if wanted is None or name.startswith(TAGS):
+        return True
+    try:
+        return all(map(OBJECT_ID.fullmatch, (present, wanted))) and not await is_ancestor(
+            old, present, wanted
+        )
+    except (errors.NotFound, errors.InvalidArgument):  # the present commit came after the snapshot
+        return True

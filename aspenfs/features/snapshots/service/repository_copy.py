@@ -1,0 +1,95 @@
+"""Makes a new repository from the rows that a snapshot has of one. Its packs share their chunks.
+
+The rows are written under a new id that has no name, so the repository appears whole and with one event. The
+forge removes an interrupted copy (`Forge.sweep_deleted`).
+"""
+
+from dataclasses import replace
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.policy import RepositorySettings, pack_settings
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.snapshots.service.job import Restore, rows_below
+from aspenfs.kv.snapshots import NAMED
+from aspenfs.kv.types import EQUAL, Operation, Record, absent, compare_create_revision, compare_value, put
+from aspenfs.limits import TXN_OPS_MAX, VALUE_BYTES_MAX
+
+_PAGE_ROWS: Final = 32  # a value may have 1 MiB
+_ROW_BYTES: Final = 32  # of an operation, besides key and value
+
+
+class RepositoryCopy:
+    def __init__(self, job: Restore, forge: Forge, source: Repository) -> None:
+        self._job, self._forge, self._source, self._id = job, forge, source, forge.new_id()
+        self._unchanged = absent(rows.SETTINGS + self._id)
+        self._batch: list[Operation] = []
+        self._digests: list[bytes] = []
+        self._batch_bytes = 0
+
+    async def run(self, name: str) -> None:
+        """Makes the repository. Raises AlreadyExists if its name is taken meanwhile."""
+        job, old_id = self._job, self._source.id
+        for kind in (rows.PACK, rows.LOOSE):
+            async for rest, row in rows_below(job.old, kind + old_id, job.report, _PAGE_ROWS):
+                if not (stored := rows.read_storage_record(row.value)).retired_ns:
+                    if stored.parts:
+                        await self._copy(rows.PART, rest)
+                    await self._add(kind, rest, row)
+                    job.report.bytes += stored.size
+        for kind in (rows.CHANGES, *rows.PLAIN):
+            if kind not in (rows.EVENT, rows.COMMENT):
+                await self._copy(kind)
+        async for number, _ in rows_below(job.old, rows.ITEM + old_id, job.report, _PAGE_ROWS):
+            await self._copy_timeline(number)
+        await self._commit()
+        await self._copy(rows.COUNTS)  # in the last transaction, since the metrics add up all such rows
+        settings = replace(self._source.settings, name=name)
+        await self._forge.publish(self._id, settings, self._unchanged, self._batch)
+
+    async def _copy(self, kind: bytes, start: bytes = b"") -> None:
+        job = self._job
+        async for rest, row in rows_below(job.old, kind + self._source.id + start, job.report, _PAGE_ROWS):
+            await self._add(kind, start + rest, row)
+
+    async def _copy_timeline(self, number: bytes) -> None:
+        """Copies an item's events and comments. They are shown in the order of their transactions, and within
+        one the events first.
+        """
+        job, former = self._job, rows.EVENT
+        timeline = [
+            (kind, number + rest, row)
+            for kind in (rows.EVENT, rows.COMMENT)
+            async for rest, row in rows_below(
+                job.old, kind + self._source.id + number, job.report, _PAGE_ROWS
+            )
+        ]
+        for kind, rest, row in sorted(timeline, key=lambda one: one[2].create_revision):
+            if (former, kind) == (rows.COMMENT, rows.EVENT):
+                await self._commit()
+            await self._add(kind, rest, row)
+            former = kind
+
+    async def _add(self, kind: bytes, rest: bytes, row: Record) -> None:
+        key = kind + self._id + rest
+        digests, size = list(rows.chunks_of(key, row)), len(key) + len(row.value) + _ROW_BYTES
+        operations = len(self._batch) + len(self._digests) + len(digests) + 2  # this row, and the settings
+        if operations > TXN_OPS_MAX or self._batch_bytes + size > VALUE_BYTES_MAX:
+            await self._commit()
+        self._batch.append(put(key, row.value))
+        self._digests += digests
+        self._batch_bytes += size
+
+    async def _commit(self) -> None:
+        forge, snapshot, key = self._forge, self._job.snapshot, rows.SETTINGS + self._id
+        nameless = pack_settings(RepositorySettings("", created_ns=forge.clock.time_ns(), deleted=True))
+        keeps_chunks = compare_create_revision(NAMED + snapshot.name.encode(), EQUAL, snapshot.revision)
+        operations, named = [put(key, nameless), *self._batch], rows.refcount_changes(self._digests, 1)
+        if not (await forge.chunks.txn([self._unchanged, keeps_chunks], operations, named)).succeeded:
+            self._job.old.check()
+            raise errors.Stale("the copy has stood still for too long, and was removed: restore it again")
+        self._unchanged = compare_value(key, EQUAL, nameless)
+        self._batch, self._digests, self._batch_bytes = [], [], 0
+        await self._job.report.pause()

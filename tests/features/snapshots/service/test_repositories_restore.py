@@ -1,0 +1,175 @@
+"""Restores of repositories on a store in memory, and the rows of the forge that snapshots keep."""
+
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import no_pause
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.objects.pack_format import name_of
+from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.core.repositories import ABANDONED_NS
+from aspenfs.features.snapshots.core.catalog import Catalog
+from aspenfs.features.snapshots.service.job import Report, Restore
+from aspenfs.features.snapshots.service.repositories_restore import RepositoriesRestore
+from aspenfs.kv import snapshots
+from aspenfs.kv.state import internal
+from aspenfs.kv.types import prefix_end
+from tests.features.forge.hosted import Hosted, in_trio
+from tests.features.forge.packs import commit_of, hex_of
+
+FIRST, SECRET, LATER = (commit_of(Random(seed).randbytes(20_000)) for seed in range(3))
+KINDS = {value for value in vars(rows).values() if type(value) is bytes and value[:-1] == rows.KEYSPACE}
+
+
+class Client:
+    async def item(self, item) -> None:
+        pass
+
+
+class Taken(Hosted):
+    """The repository r with the branches main and secret, and a snapshot of it after `snapshot`."""
+
+    async def start(self) -> "Taken":
+        await self.create()
+        await self.push("main", FIRST)
+        await self.push("secret", SECRET)
+        self.store = self.forge.store
+        self.catalog = Catalog(self.store, self.clock, no_pause)
+        return self
+
+    async def snapshot(self) -> None:
+        self.taken = await self.catalog.create("s")
+
+    async def restore(self, path: bytes, to: bytes = b"") -> dict[str, int]:
+        report, names = Report(Client()), (path.split(b"/"), (to or path).split(b"/"))
+        job = Restore(self.taken, self.taken.reader(self.store), *names, True, False, False, report)
+        await RepositoriesRestore(job, self.forge, self.host).run()
+        return dict(report.counts)
+
+    def keys(self) -> list[bytes]:
+        return [key for key, _ in self.store.range(rows.KEYSPACE, prefix_end(rows.KEYSPACE))]
+
+    def before_txn(self, number: int, other) -> None:
+        """Runs `other` before that transaction of the store, counted from 0."""
+        txn, left = self.store.txn, iter(range(number, -1, -1))
+
+        async def overtaken(*arguments, **more):
+            if next(left, None) == 0:
+                await other()
+            return await txn(*arguments, **more)
+
+        self.store.txn = overtaken
+
+
+def test_snapshots_have_each_kind_of_row_but_mirrors_and_the_state_of_gc() -> None:
+    """A new kind needs a decision, and a feature level if snapshots are to have it."""
+    kept = {kind for kind in KINDS if snapshots.is_in_snapshots(kind + b"id")}
+    assert KINDS - kept == {rows.MIRROR, rows.COLLECTION}  # a mirror's address may have a password
+    copied = {rows.NAME, rows.SETTINGS, rows.CHANGES, rows.COUNTS, rows.PACK, rows.LOOSE, rows.PART}
+    assert kept == copied | set(rows.PLAIN)
+
+
+def test_the_engine_and_the_forge_find_the_same_chunks_in_a_row() -> None:
+    digests = (b"a" * 32, b"b" * 32)
+    values = [
+        rows.StorageRecord(1, 2, 3, 4, 5, 6, None, digests).pack(),
+        rows.StorageRecord(1, 2, 3, 4, inline=b"".join(digests)).pack(),
+        bytes(rows.TIME_BYTES) + b"".join(digests),
+    ]
+    naming = []
+    for kind in sorted(KINDS):
+        for row in (internal(1, value) for value in values):
+            found = tuple(snapshots.chunks_of(kind + b"id", row))
+            assert found == tuple(rows.chunks_of(kind + b"id", row))
+            naming += [kind] * (found == digests)
+    assert set(naming) == {rows.PACK, rows.LOOSE, rows.PART}
+
+
+@in_trio
+async def test_a_branch_brings_back_no_other_dropped_object(tmp_path: Path) -> None:
+    one = await Taken(tmp_path).start()
+    await one.gc()  # both are in one pack now
+    await one.snapshot()
+    await one.push("main", LATER)
+    await one.point("secret", None)
+    await one.gc(0, force=True)
+    assert await one.restore(b"r/branches/main") == {"overwritten": 1}
+    assert (await one.has(FIRST), await one.has(SECRET)) == (True, False)
+    await one.fsck()
+    await one.catalog.delete(one.taken)
+    await one.host.git.cache.tidy()  # which has files of the snapshot
+
+
+@pytest.mark.parametrize("number", [0, 1])
+@in_trio
+async def test_a_gc_during_a_restore_leaves_no_ref_without_objects(tmp_path: Path, number: int) -> None:
+    one, child = await Taken(tmp_path).start(), commit_of(b"child", FIRST[0])
+    await one.push("main", child)
+    await one.snapshot()
+    await one.point("main", FIRST[0])
+    await one.gc(0, force=True)
+
+    async def drop_the_parent() -> None:
+        await one.point("main", None)
+        await one.gc(0, force=True)
+
+    one.before_txn(number, drop_the_parent)
+    with suppress(errors.Stale):
+        await one.restore(b"r/branches/main", b"r/branches/old")
+    assert one.repository.refs.get(b"refs/heads/old") is None
+    assert await one.restore(b"r/branches/main", b"r/branches/old") == {"restored": 1}
+    assert one.repository.refs.get(b"refs/heads/old") == hex_of(child[0])
+    await one.fsck()
+
+
+@in_trio
+async def test_a_copy_shares_chunks_and_keeps_the_order_of_comments_and_events(tmp_path: Path) -> None:
+    one = await Taken(tmp_path).start()
+    tracker = one.forge.tracker(one.repository)
+    await tracker.open_issue(ROOT_USER, "A bug", "")
+    for count in range(70):
+        await tracker.add_comment(1, ROOT_USER, f"{count}")
+        await tracker.label(1, ROOT_USER, [f"l{count}"], [f"l{count - 1}"])
+    await one.snapshot()
+    held, references = len(one.forge.chunks.held), one.chunks()
+    await one.restore(b"r", b"copy")
+    copy = one.forge.find("copy")
+    assert one.forge.tracker(copy).timeline(1) == tracker.timeline(1)
+    assert await copy.read(name_of(FIRST[2])) == FIRST[2]
+    assert (len(one.forge.chunks.held), one.chunks()) == (held, 2 * references)
+
+
+@in_trio
+async def test_an_unfinished_copy_is_unseen_and_removed_once_it_stands_still(tmp_path: Path) -> None:
+    one = await Taken(tmp_path).start()
+    await one.snapshot()
+    keys, references = one.keys(), one.chunks()
+
+    async def maintain() -> None:
+        assert one.forge.names() == ["r"]
+        await one.forge.sweep_deleted()
+        assert one.keys() != keys
+        one.clock.wall_ahead_ns += ABANDONED_NS
+        one.before_txn(1, resume)
+        await one.forge.sweep_deleted()
+
+    async def resume() -> None:  # while the sweep is under way
+        waiting.set()
+        await ended.wait()
+
+    async def stand_still() -> None:
+        nursery.start_soon(maintain)
+        await waiting.wait()
+
+    waiting, ended = trio.Event(), trio.Event()
+    one.before_txn(1, stand_still)
+    async with trio.open_nursery() as nursery:
+        assert await one.restore(b"r", b"copy") == {"skipped": 1}
+        ended.set()
+    assert (one.keys(), one.chunks()) == (keys, references)
+    assert await one.restore(b"r", b"copy") == {"restored": 1}
