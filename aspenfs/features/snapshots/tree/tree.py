@@ -200,7 +200,8 @@ class SnapshotsTree(Tree):
         self.changed_ns = catalog.clock.time_ns()  # when a snapshot last came or went
         self._subtree: Sequence[bytes] = ()
         self._views = WeakValueDictionary[int, View]()
-        whole = 0, TOP, tuple(Window(tuple(makers)))
+        # `ino` sets it apart from an export of the same trees, whose client has a root of its own.
+        whole = 0, TOP, tuple(Window(tuple(makers), ino=self.root))
         self._inodes, self._numbers = {self.root: _Inode(whole)}, dict[Place, int]({whole: self.root})
 
     # --- snapshots and windows ---
