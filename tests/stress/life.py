@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.mount.clusters import MODES
-from tests.mount.life.run import EPISODES, NEED_KEEPER, Life, Report, possible
+from tests.mount.life.run import EPISODES, NEED_KEEPER, SNAPSHOT, Life, Report, possible
 from tests.mount.networks import namespaces_work, without_mounts
 from tests.mount.releases import Release
 from tools.harness.figures import print_table, print_values, save
@@ -68,6 +68,10 @@ def run(arguments: argparse.Namespace) -> int:
         chosen = [name for name in chosen if name not in NEED_KEEPER]
         if not chosen:
             parser.error("that release has no keeper; choose other episodes")
+    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/kv/snapshots.py").exists():
+        chosen = [name for name in chosen if name != SNAPSHOT]
+        if not chosen:
+            parser.error("that release has no snapshots; choose other episodes")
     if arguments.crashes is not None and "crash" not in chosen:
         parser.error("--crashes needs the episode `crash`, and a release that has a keeper")
     if os.geteuid():
@@ -98,7 +102,7 @@ def run(arguments: argparse.Namespace) -> int:
     )
     if report.counts:
         in_order = sorted(report.counts.items(), key=lambda item: (":" in item[0], item[0]))
-        print_values("takeovers, and the errors that programs saw", dict(in_order))
+        print_values("snapshots, takeovers, and the errors that programs saw", dict(in_order))
     save(arguments, report._asdict() | {"findings": [finding._asdict() for finding in report.findings]})
     return 1 if report.findings else 0
 

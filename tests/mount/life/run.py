@@ -1,9 +1,9 @@
 """Months of use in an hour: the episodes of `tools/stress life`, their order, and what they found.
 
-A round has every chosen episode of use once, in an order that the seed decides, and an episode of
-administration after each. After every episode one mount is compared with the model, and the logs are read. A
-finding that leaves the cluster unusable ends it, and the run goes on with a new one. docs/dev/stress.md is
-the manual.
+A round has every chosen episode of use once, in an order that the seed decides, and after each a
+snapshot and an episode of administration. After every episode one mount is compared with the model, and the
+logs are read. A finding that leaves the cluster unusable ends it, and the run goes on with a new one.
+docs/dev/stress.md is the manual.
 """
 
 import itertools
@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from tests.mount.clusters import MODES
-from tests.mount.life import administration, failovers, files, programs, services, takeovers
+from tests.mount.life import administration, failovers, files, programs, services, snapshots, takeovers
 from tests.mount.life.world import World
 from tests.mount.releases import Release
 
@@ -61,7 +61,8 @@ ADMINISTRATION: Final = _by_name(
     takeovers.crash,
     *NEED_CLIENTS.values(),
 )
-EPISODES: Final = USE | ADMINISTRATION
+SNAPSHOT: Final = snapshots.snapshot.__name__
+EPISODES: Final = USE | _by_name(snapshots.snapshot) | ADMINISTRATION
 NEED_THREE_NODES: Final = frozenset({"partition", "replace", "failover"})
 NEED_KEEPER: Final = frozenset({"handover", "crash"})
 
@@ -79,7 +80,7 @@ class Report(NamedTuple):
     clusters: int
     episodes: dict[str, list[float]]  # the seconds that each run of an episode took
     findings: list[Finding]
-    counts: dict[str, int]  # of takeovers, and of the errors that programs saw in them
+    counts: dict[str, int]  # of takeovers, of the errors that programs saw in them, and of snapshots
 
 
 def possible(chosen: Collection[str], nodes: int, clients: int) -> list[str]:
@@ -97,8 +98,10 @@ def schedule(seed: int, chosen: Collection[str], rounds: int | None) -> Iterator
         rng.shuffle(maintenance)
         if number == 0:  # only a young state has few free pages, so growth and deletion meet it first
             uses.sort(key=lambda name: name != "trickle")
-        for index in range(max(len(uses), len(maintenance))):
+        for index in range(max(len(uses), len(maintenance), 1)):
             yield from uses[index : index + 1]
+            if SNAPSHOT in chosen:
+                yield SNAPSHOT
             if maintenance:
                 yield maintenance[index % len(maintenance)]
 
@@ -143,20 +146,23 @@ class Life:
                 if started - begun >= seconds or self._counts[takeovers.CRASHES] >= crashes:
                     break
                 self._step, self._episode = step, name
-                self._play(random.Random(f"{self._seed} {step}"))
+                self._play(EPISODES[name], random.Random(f"{self._seed} {step}"))
                 durations.setdefault(name, []).append(round(time.monotonic() - started, 1))
                 self._say(f"{step:4} {name:14} {durations[name][-1]:6.1f} s")
+            if self._world is not None and self._world.snapshots:
+                self._episode = SNAPSHOT
+                self._play(snapshots.delete_all, random.Random(self._seed))
         finally:
             self._end_cluster()
         took_s = round(time.monotonic() - begun, 1)
         return Report(self._seed, took_s, self._clusters, durations, self._findings, dict(self._counts))
 
-    def _play(self, rng: random.Random) -> None:
+    def _play(self, episode: Episode, rng: random.Random) -> None:
         try:
             world = self._world or self._begin_cluster()
             for host in world.hosts:
                 host.extend()
-            EPISODES[self._episode](world, rng)
+            episode(world, rng)
             world.settle()
             world.compare(rng.choice(world.hosts))
             world.read_logs()

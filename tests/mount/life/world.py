@@ -2,12 +2,13 @@
 
 Belongs here: the nodes on their small disks, the model of every tree, the comparison of both, the logs.
 Not here: the episodes (`files.py`, `programs.py`, `services.py`, `administration.py`,
-`takeovers.py`, `failovers.py`), their order (`run.py`).
+`takeovers.py`, `failovers.py`, `snapshots.py`), their order (`run.py`).
 
 An episode leaves lasting data only through the model. Everything else goes into a `scratch` directory.
 """
 
 import contextlib
+import copy
 import json
 import os
 import random
@@ -31,7 +32,7 @@ from tests.mount.load_model import Directory, File, Model, Seen
 from tests.mount.mounting import BIN, Mount, wait_for
 from tests.mount.networks import usable_network
 from tests.mount.releases import Release
-from tests.mount.torture import identified
+from tests.mount.torture import Damaged, identified
 
 DISK_BYTES: Final = 1 << 30  # the smallest disk on which docs/reliability.md promises that deleting frees
 PATIENCE_S: Final = 300.0  # for anything that the cluster does by itself; only a failing run waits so long
@@ -68,7 +69,7 @@ class World:
         clients: int = 0,
     ) -> None:
         """`report` receives each finding after which the cluster can go on. `counts` receives the takeovers,
-        and the errors that programs saw in them.
+        the errors that programs saw in them, and the uses of snapshots.
         """
         self.release, self.report, self.counts = release, report, counts
         network = usable_network(nodes + clients)
@@ -78,6 +79,7 @@ class World:
         self.hosts = [*self.nodes, *self.clients]  # all that have files/ and kv/
         self.workers = [Model() for _ in range(WORKERS)]  # of the processes of `load.py`
         self.documents = Model()
+        self.snapshots: dict[str, Model] = {}  # by name
         self.shares: list[str] = []
         self.secrets: dict[str, str] = {}
         self.messages: list[str] = []
@@ -131,6 +133,13 @@ class World:
         (node.mountpoint / path).unlink()
         del self.documents.names[path]
 
+    def copy_of_models(self) -> Model:
+        """Returns one model of all that is in files/ and kv/ now."""
+        whole = Model()
+        for model in (self.documents, *self.workers):
+            whole.names |= copy.deepcopy(model.names)
+        return whole
+
     @contextlib.contextmanager
     def scratch(self, rng: random.Random, tree: str = "files") -> Iterator[str]:
         """Gives a new directory, relative to the mountpoints, and removes it after the episode."""
@@ -181,6 +190,7 @@ class World:
             identified(model, None, part)
             found = {path: seen for path, seen in found.items() if path not in part}
         identified(self.documents, None, found)
+        self._compare_snapshots(mount)
         if mount in self.clients:  # it has no other tree that the model has
             return
         with connect(mount) as client:
@@ -201,6 +211,17 @@ class World:
             commits = git(mount.mountpoint / REPOSITORY, "rev-list", "main").split()
             if commits != self.commits:
                 raise Broken(f"the forge has the commits {commits}, not {self.commits}")
+
+    def _compare_snapshots(self, mount: Mount) -> None:
+        top = mount.mountpoint / ".snapshots"
+        if self.snapshots:  # an older release has no such directory
+            self.expect(f"the snapshots on {mount}", sorted(os.listdir(top)), sorted(self.snapshots))
+        for name, model in self.snapshots.items():
+            try:
+                identified(model, None, look(top / name))
+            except Damaged as error:
+                raise Broken(f"the snapshot {name} on {mount} is not what was taken: {error}") from error
+            self.counts["snapshots compared"] += 1
 
     @staticmethod
     def part_of(worker: int, found: dict[str, Seen]) -> dict[str, Seen]:
