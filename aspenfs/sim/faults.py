@@ -26,8 +26,9 @@ from aspenfs.cluster.raft.configuration_changes import (
 )
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.wal.recovery import recover
-from aspenfs.kv import levels
+from aspenfs.kv import levels, snapshots
 from aspenfs.kv.speculative import writers
+from aspenfs.kv.types import prefix_end
 from aspenfs.sim import network
 from aspenfs.sim.clock import DRIFT_PPM_MAX
 from aspenfs.sim.cluster import SimCluster
@@ -199,6 +200,27 @@ class FaultInjector:
         machine.power = power
         (machine.disk.crash_at if power else machine.disk.kill_at)(machine.disk.operations + operation)
         return f"node {process.node} in disk operation {operation} power={power}"
+
+    def _crash_in_deletion(self, rng: random.Random) -> str:
+        """Waits until a node has an unfinished deletion of a snapshot, mostly one that has made a step, and
+        crashes it within its next few effects.
+        """
+        process, power, effects = self._some_process(rng), rng.random() < 0.5, rng.randint(1, 12)
+        steps, end_ns = rng.choice((0, 1, 1)), self.cluster.scheduler.now_ns + 3 * SECOND
+        if process is None:
+            return ""
+
+        def look() -> None:
+            if self._healed or not process.alive or self.cluster.scheduler.now_ns > end_ns:
+                return
+            rows = process.engine.range(snapshots.DELETED, prefix_end(snapshots.DELETED))
+            if any(row.version > steps for _, row in rows):
+                process.machine.crash_in, process.machine.power = effects, power
+            else:
+                self.cluster.scheduler.after(50 * MS, look, "fault")
+
+        look()
+        return f"node {process.node} after {steps} steps, in effect {effects} power={power}"
 
     def _blackout(self, rng: random.Random) -> str:
         for process in self.cluster.processes():

@@ -28,9 +28,12 @@ from aspenfs.features.files.core.delegations.manager import Delegations, Infligh
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
 from aspenfs.features.files.core.delegations.recalls import COMMIT, DONE, RECALL, Recalls
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
-from aspenfs.kv import dedup, levels
+from aspenfs.kv import dedup, levels, snapshots
+from aspenfs.kv.engine import Engine
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.speculative.writers import WriterRow
+from aspenfs.kv.state import Outcome, State
+from aspenfs.kv.types import Event
 from aspenfs.kv.watch import WatchHub
 from aspenfs.limits import READ_LEASE_MS
 from aspenfs.sim import machine
@@ -39,6 +42,7 @@ from aspenfs.sim.process import SimProcess
 from aspenfs.sim.releases import SimReleases
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import SimPlan, SimResult, plan, run
+from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix
 from aspenfs.sim.workloads.key_value import KvMix
 
@@ -71,6 +75,7 @@ class Sabotage:
     mix: KvMix | None = None
     limits: RaftLimits | None = None
     files: FileMix | None = None
+    snapshots: bool = False
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -95,7 +100,13 @@ def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset(), first: int
     """
     with sabotage.applied():
         for number in range(first, first + sabotage.seeds):
-            chosen = plan(number, sabotage.steps, sabotage.nodes, files=bool(sabotage.files))
+            chosen = plan(
+                number,
+                sabotage.steps,
+                sabotage.nodes,
+                files=bool(sabotage.files),
+                snapshots=sabotage.snapshots,
+            )
             chosen = adjusted(chosen, sabotage)
             settings = replace(chosen.settings, ignored_checks=ignored)
             result = run(replace(chosen, settings=settings))
@@ -357,6 +368,42 @@ def _of_files(
 ) -> Sabotage:
     checks = frozenset({f"files-{check}"})
     return Sabotage(name, about, patches, checks, kinds, 1_500 * MS, seeds=200, steps=8_000, files=files)
+
+
+_right_extended = snapshots.extended
+_right_dropping = snapshots._dropping  # noqa: SLF001 – a sabotage replaces internals
+_right_reload = Engine._reload_caches  # noqa: SLF001
+
+
+def _keep_without_groups(state: State, index: int, outcome: Outcome, revisions: Sequence[int]) -> Outcome:
+    is_group = any(event.key.startswith(writers.PREFIX) for event in outcome.events)
+    return outcome if is_group else _right_extended(state, index, outcome, revisions)
+
+
+def _drop_for_all(
+    state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]
+) -> Outcome:
+    deleted = int.from_bytes(step.key[3:], "big")
+    return _right_dropping(state, index, outcome, step, [one for one in revisions if one > deleted])
+
+
+def _drop_nothing(
+    state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]
+) -> Outcome:
+    return Outcome(outcome.result, [(step.key, None)], [step._replace(record=None)])
+
+
+def _forget_deletions(self: Engine) -> None:
+    _right_reload(self)
+    self._may_keep = bool(self._snapshots)
+
+
+async def _any_level_will_do(self: SimMemberStore, level: int) -> None:
+    pass
+
+
+def _of_snapshots(name: str, about: str, patch: Patch, checks: set[str], *kinds: str) -> Sabotage:
+    return Sabotage(name, about, [patch], frozenset(checks), kinds, 700 * MS, files=_NOWSYNC, snapshots=True)
 
 
 _ALL: Final = (
@@ -678,6 +725,44 @@ _ALL: Final = (
         [(WriteBarrier, "take_error", lambda *_, **__: None)],
         "fsync",
         "exile",
+    ),
+    _of_snapshots(
+        "groups-keep-nothing",
+        "work under a delegation overwrites the rows of a snapshot",
+        (snapshots, "extended", _keep_without_groups),
+        {"snapshots-copy"},
+    ),
+    _of_snapshots(
+        "drop-shared-rows",
+        "a deletion drops rows that an earlier snapshot has too",
+        (snapshots, "_dropping", _drop_for_all),
+        {"snapshots-copy"},
+    ),
+    _of_snapshots(
+        "kept-chunks-uncounted",
+        "a kept row is no reference to its chunk",
+        (snapshots, "_counted", lambda state, index, events, digests, by: events),
+        {"files-rows"},
+    ),
+    _of_snapshots(
+        "deletion-dies-with-process",
+        "after a start, a node does not go on with the deletion of the last snapshot",
+        (Engine, "_reload_caches", _forget_deletions),
+        {"state-machine-safety"},
+        "crash_in_deletion",
+    ),
+    _of_snapshots(
+        "deletion-without-dropping",
+        "a deletion ends and has dropped no row",
+        (snapshots, "_dropping", _drop_nothing),
+        {"snapshots-left", "snapshots-rows"},
+    ),
+    _of_snapshots(
+        "snapshot-below-level",
+        "a snapshot is taken while a member has an older release",
+        (SimMemberStore, "require_level", _any_level_will_do),
+        {"snapshots-release", "snapshots-copy"},
+        "upgrade",
     ),
 )
 

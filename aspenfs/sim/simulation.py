@@ -25,6 +25,7 @@ from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, log_uniform
 from aspenfs.sim.workloads.files import FileMix, FileWorkload
 from aspenfs.sim.workloads.key_value import KvMix, KvWorkload
+from aspenfs.sim.workloads.snapshots import SnapshotWorkload
 from aspenfs.sim.workloads.topics import TopicWorkload
 from aspenfs.sim.world import SimSettings
 
@@ -46,6 +47,7 @@ class SimPlan:
     left_out: frozenset[int] = frozenset()  # numbers of faults
     topics: bool = False  # producers and consumers of a topic run too
     files: FileMix | None = None  # programs use files/ too
+    snapshots: bool = False  # are taken, read and deleted too; it needs `files`
 
 
 @dataclass(slots=True)
@@ -59,7 +61,7 @@ class SimResult:
     operations: int = 0
     terms: int = 0
     virtual_ns: int = 0
-    figures: dict[str, int] = field(default_factory=dict)  # of delegations
+    figures: dict[str, int] = field(default_factory=dict)  # of delegations and snapshots
     transcript: str = ""  # its hash
 
     @property
@@ -67,10 +69,13 @@ class SimResult:
         return bool(self.check)
 
 
-def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False, files: bool = False) -> SimPlan:
+def plan(
+    seed: int, steps: int, nodes: int = 0, topics: bool = False, files: bool = False, snapshots: bool = False
+) -> SimPlan:
     """Derives the parameters of a run from `seed`. If `nodes` is 0, the seed also chooses the
-    cluster's size.
+    cluster's size. `snapshots` implies `files`.
     """
+    files = files or snapshots
     rng = RandomStreams(seed).stream("swarm")
     chosen = rng.choice((1, 3, 3, 3, 5))
     kinds = tuple(kind for kind in KINDS if rng.random() < 0.4)
@@ -84,7 +89,12 @@ def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False, files: boo
     # A node alone has no delegations, and getting one takes a second without faults.
     swarm = FaultMix(kinds + ("exile",) * rng.choice((0, 4, 10)), swarm.gap_ns + SECOND // 2, voters_min=2)
     nodes = max(nodes or chosen, 3)
-    return SimPlan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
+    with_files = SimPlan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
+    if not snapshots:
+        return with_files
+    kinds = swarm.kinds + ("crash_in_deletion",) * rng.choice((2, 6)) + (UPGRADE,) * 8 * (UPGRADE in kinds)
+    mix = KvMix(clients=2, readers=0, think_ns=200 * MS, lease=15)
+    return replace(with_files, swarm=replace(swarm, kinds=kinds), mix=mix, snapshots=True)
 
 
 def _settings(rng: random.Random, *, is_busy: bool) -> SimSettings:
@@ -175,6 +185,7 @@ class Simulation:
         self.workload = KvWorkload(self.cluster, streams, plan.mix)
         self.topics = TopicWorkload(self.cluster, streams)
         self.files = FileWorkload(self.cluster, streams, plan.files or FileMix())
+        self.snapshots = SnapshotWorkload(self.cluster, streams, self.files)
         self.cluster.trace(
             f"seed {plan.seed} nodes {plan.nodes} faults {','.join(plan.swarm.kinds)} "
             f"every {plan.swarm.gap_ns // MS} ms"
@@ -185,6 +196,8 @@ class Simulation:
         self.workload.start()
         if self.plan.topics:
             self.topics.start()
+        if self.plan.snapshots:
+            self.snapshots.start()
         if self.plan.files:
             self.files.start()
         scheduler = self.cluster.scheduler
@@ -202,6 +215,7 @@ class Simulation:
         self._until("leader", LEADER_WITHIN_NS, self._has_leader)
         self.workload.stop()
         self.files.stop()
+        self.snapshots.stop()
         self._until("answers", ANSWERED_WITHIN_NS, lambda: not self.workload.busy)
         self.topics.stop()
         self._until("topics", 10 * ANSWERED_WITHIN_NS, lambda: not self.topics.busy)
@@ -215,6 +229,13 @@ class Simulation:
             self.topics.check()
         if self.plan.files:
             self.files.check()
+        if self.plan.snapshots:
+            self.snapshots.check_kept()
+            self.snapshots.delete_all()
+            self._until(
+                "snapshots", ANSWERED_WITHIN_NS, lambda: self.snapshots.is_empty and self._converged()
+            )
+            self.snapshots.check_gone()
 
     def _until(self, what: str, within_ns: int, holds: Callable[[], bool]) -> None:
         scheduler = self.cluster.scheduler
@@ -297,7 +318,7 @@ class Simulation:
         result.events, result.virtual_ns = cluster.scheduler.events, cluster.scheduler.now_ns
         result.committed, result.operations = cluster.invariants.commit, self.workload.operations()
         result.operations += len(self.topics.published) + len(self.files.history)
-        result.figures = self.files.figures()
+        result.figures = self.files.figures() + self.snapshots.figures
         result.terms = len(cluster.invariants.leaders)
         result.transcript = cluster.transcript_hash()
 

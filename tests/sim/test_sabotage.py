@@ -17,6 +17,8 @@ pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
 # The seed at which a search begins, where earlier seeds miss the mistake. A stale number only costs time.
 FIRST_SEED = {
+    "deletion-dies-with-process": 4,
+    "drop-shared-rows": 7,
     "former-holder-answers": 6,
     "gate-opens-early": 4,
     "join-with-older-release": 3,
@@ -25,6 +27,7 @@ FIRST_SEED = {
     "propose-again-at-once": 8,
     "read-lease-before-index": 3,
     "silent-loss": 3,
+    "snapshot-below-level": 3,
 }
 
 

@@ -38,6 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--nodes", type=int, default=0, choices=(0, 1, 3, 5), help="0: as the seed says")
     parser.add_argument("--topics", action="store_true", help="with producers and consumers of a topic")
     parser.add_argument("--files", action="store_true", help="with programs in files/, under delegations")
+    parser.add_argument("--snapshots", action="store_true", help="with snapshots; implies --files")
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--transcript", type=Path)
     parser.add_argument("--keep-going", action="store_true")
@@ -62,7 +63,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def plan_of(arguments: argparse.Namespace, seed: int) -> SimPlan:
-    return plan(seed, arguments.steps, arguments.nodes, arguments.topics, arguments.files)
+    return plan(
+        seed, arguments.steps, arguments.nodes, arguments.topics, arguments.files, arguments.snapshots
+    )
 
 
 def seeds(text: str) -> range:
@@ -113,6 +116,7 @@ def show(chosen: SimPlan, result: SimResult) -> None:
         options = f"--seed {chosen.seed} --steps {chosen.steps} --nodes {chosen.nodes}"
         options += " --topics" if chosen.topics else ""
         options += " --files" if chosen.files else ""
+        options += " --snapshots" if chosen.snapshots else ""
         console.print(f"again: tools/stress simulate {options}")
     else:
         console.print("[green]all promises kept[/]")

@@ -1,14 +1,15 @@
 """Runs the real tree files/ on a simulated process, with stand-ins for `NodeStore`, the peer network and
 maintenance.
 
-There is no kernel and no chunk store: all data travels in the log. The programs that use the tree are in
-`files.py`.
+There is no kernel, and all nodes share one store of chunks. The programs that use the tree are in `files.py`.
 """
 
 import random
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, cast
+
+from blake3 import blake3
 
 from aspenfs import errors
 from aspenfs.chunks.core.backends import LocalChunks
@@ -32,9 +33,27 @@ _ROUND_S: Final = 0.5
 _FAULT_PROBABILITY: Final = 0.01  # that a request or reply is lost, and also that it is delayed
 
 
+class SimChunks:
+    """Implements the part of `LocalChunks` that writing and reading use. No chunk is lost or collected."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[bytes, bytes] = {}
+
+    def put(self, data: bytes) -> bytes:
+        digest = blake3(data).digest()
+        self._chunks[digest] = bytes(data)
+        return digest
+
+    def get(self, digest: bytes, offset: int = 0, size: int | None = None) -> bytes:
+        return self._chunks[digest][offset:][:size]
+
+    def has(self, digest: bytes) -> bool:
+        return digest in self._chunks
+
+
 class SimMemberStore(ProcessTasks):
-    """Implements `ProposalPort`, and the part of `Store` that files/ uses, for a member of a multi-node
-    cluster.
+    """Implements `ProposalPort`, and the part of `Store` that files/ and snapshots use, for a member of a
+    multi-node cluster.
     """
 
     alone = False
@@ -51,6 +70,10 @@ class SimMemberStore(ProcessTasks):
     def level(self) -> int:
         return self.process.engine.level
 
+    async def require_level(self, level: int) -> None:
+        if self.level < level:
+            raise errors.UpgradeNeeded(f"this needs feature level {level}")
+
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation], origin: object = None) -> Any:
         return await self._execute(self.process.engine.txn_command(compares, then, ())[0], origin)
 
@@ -60,7 +83,9 @@ class SimMemberStore(ProcessTasks):
     async def _execute(self, command: Command, origin: object) -> Any:
         return await first_outcome(lambda done: self.propose(command, commands.encode(command), done, origin))
 
-    async def committed(self) -> int:
+    async def committed(self, revision: int | None = None) -> int:
+        if revision is not None:
+            return await self.process.engine.committed(revision)
         await self.ahead.drain()
         return self.revision
 
@@ -111,6 +136,7 @@ class SimFilesMount(Mount):
         cluster: SimCluster,
         process: SimProcess,
         hosts: Mapping[int, "SimFilesMount"],
+        chunks: SimChunks,
         rng: random.Random,
         *,
         nowsync: bool,
@@ -121,7 +147,7 @@ class SimFilesMount(Mount):
         self.store = SimMemberStore(process)
         self.volume = Volume(
             cast("Store", self.store),
-            RefcountedChunks(cast("Store", self.store), cast("LocalChunks", None)),
+            RefcountedChunks(cast("Store", self.store), cast("LocalChunks", chunks)),
             process.machine.clock,
             tasks=self.store,
             is_member=lambda node: node in process.configuration.members,

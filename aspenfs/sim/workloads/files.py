@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.tree.write_barrier import ErrorReportingFile
+from aspenfs.features.snapshots.feature import FEATURE as SNAPSHOTS
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.consistency import linearizability
 from aspenfs.sim.consistency.history import NEVER, CallHistory, HistoryCall, HistoryOperation, UniqueValues
@@ -24,14 +25,14 @@ from aspenfs.sim.consistency.models import AppendListModel, DirectoryModel, Sequ
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import MS, RandomStreams
 from aspenfs.sim.workloads.delegation_checks import DelegationChecker
-from aspenfs.sim.workloads.file_nodes import SimFilesMount
+from aspenfs.sim.workloads.file_nodes import SimChunks, SimFilesMount
 
-_HOMES: Final = 3
+HOMES: Final = 3
 _PROGRAMS: Final = 2  # on each host
 _LOG: Final = b"log"
 _LOG_BYTES_MAX: Final = 8_000  # a longer one would become a chunk
 _CALLS_AN_EPOCH: Final = 100  # names are used for one epoch: short histories are quick to decide
-_FAILURES: Final = (errors.ClusterError, errors.Lost, errors.NoSpace, errors.Overloaded, errors.Conflict)
+FAILURES: Final = (errors.ClusterError, errors.Lost, errors.NoSpace, errors.Overloaded, errors.Conflict)
 
 Name = tuple[int, bytes]  # in a directory
 
@@ -48,7 +49,7 @@ class FileMix:
     think_s: float = 0.05
 
 
-class _Root:
+class RootCaller:
     uid = gid = pid = umask = 0
 
 
@@ -74,6 +75,8 @@ class FileWorkload:
         self.checker, self.history, self.unique = DelegationChecker(cluster), CallHistory(), UniqueValues()
         self.returned: list[ReturnedCall] = []
         self.stopped = False
+        self.mounted: list[Callable[[SimFilesMount], object]] = []  # called with each new mount
+        self._chunks = SimChunks()
         self._hosts: dict[int, SimFilesMount] = {}
         self._programs: list[SimProgram] = []
 
@@ -83,12 +86,16 @@ class FileWorkload:
             if process.node not in self._hosts or self._hosts[process.node].process is not process:
                 nowsync = self.rng.random() < self.mix.nowsync
                 self.cluster.trace(f"node {process.node} mounts, nowsync={nowsync}")
-                host = SimFilesMount(self.cluster, process, self._hosts, self.rng, nowsync=nowsync)
+                host = SimFilesMount(
+                    self.cluster, process, self._hosts, self._chunks, self.rng, nowsync=nowsync
+                )
                 self._hosts[process.node] = host
                 self.checker.follow(host)
                 for _ in range(_PROGRAMS):
                     self._programs.append(SimProgram(self, host))
                     host.store.spawn(self._programs[-1].run)
+                for notify in self.mounted:
+                    notify(host)
         self.cluster.scheduler.after(100 * MS, self.start, "files")
 
     def stop(self) -> None:
@@ -103,11 +110,15 @@ class FileWorkload:
         """Returns the delegation metrics summed over all hosts, without those that are 0."""
         return sum((Counter(host.volume.delegations.figures()) for host in self.checker.answers), Counter())
 
+    def check_rows(self) -> None:
+        engine = self.cluster.members()[0].engine
+        for problem in FilesystemCheck(engine, self._chunks.has, SNAPSHOTS.chunks).problems():
+            raise Violation("files-rows", str(problem))
+
     def check(self) -> None:
         for host in self.checker.answers:
             self.checker.check_losses(host)
-        for problem in FilesystemCheck(self.cluster.members()[0].engine, None).problems():
-            raise Violation("files-rows", str(problem))
+        self.check_rows()
         # A call that made or saw work which was lost later has an unknown outcome. All others count.
         operations = self.history.operations()
         for call, host, after, last in self.returned:
@@ -129,7 +140,7 @@ class SimProgram:
     def __init__(self, workload: FileWorkload, host: SimFilesMount) -> None:
         self._workload, self._rng, self._mix = workload, workload.rng, workload.mix
         self.host, self._tree, self._ahead = host, host.tree, host.store.ahead
-        self._caller: Any = _Root()
+        self._caller: Any = RootCaller()
         self._homes: list[tuple[int, int]] = []  # the inodes of the directory and of its log
         self._descriptor = ErrorReportingFile(host.tree.gate, layout.ROOT)
         self._synced = 0  # up to this position, fsync has confirmed the host's work or reported its loss
@@ -139,20 +150,20 @@ class SimProgram:
         await self._insist(self._set_up)
         while not self._workload.stopped:
             await self.host.store.sleep(self._rng.expovariate(1 / self._mix.think_s))
-            with suppress(*_FAILURES):
+            with suppress(*FAILURES):
                 await self._step()
         await self._insist(self._finish)
         self.is_done = True
 
     async def _insist(self, work: Callable[[], Awaitable[None]]) -> None:
         while True:
-            with suppress(*_FAILURES, errors.NotFound, errors.AlreadyExists):
+            with suppress(*FAILURES, errors.NotFound, errors.AlreadyExists):
                 return await work()
             await self.host.store.sleep(0.1)
 
     async def _set_up(self) -> None:
         await self.host.volume.format()
-        homes = [await self._ensure(layout.ROOT, b"%d" % number, stat.S_IFDIR) for number in range(_HOMES)]
+        homes = [await self._ensure(layout.ROOT, b"%d" % number, stat.S_IFDIR) for number in range(HOMES)]
         self._homes = [(home, await self._ensure(home, _LOG, stat.S_IFREG)) for home in homes]
         await self._fsync()
 
@@ -172,7 +183,7 @@ class SimProgram:
         return (
             self._rng.choice(self._homes)
             if self._rng.random() < roaming
-            else self._homes[self.host.node % _HOMES]
+            else self._homes[self.host.node % HOMES]
         )
 
     def _name(self, roaming: float) -> Name:
@@ -181,7 +192,7 @@ class SimProgram:
 
     async def _step(self) -> None:
         changes, reads, draw = self._mix.roaming_changes, self._mix.roaming_reads, self._rng.random()
-        if self.host.node > _HOMES and self._rng.random() > 5 * changes:
+        if self.host.node > HOMES and self._rng.random() > 5 * changes:
             draw *= 0.4  # it has no home of its own, and mostly reads
         if self.host.process.configuration.members - self.host.connected():
             changes = max(changes, 0.1)  # the home of a node that is away has to be taken by force
