@@ -163,7 +163,7 @@ class RepositoriesRestore:
             )
         if is_ref and subject.count(b"/") > 1 and not _refs_within(old, subject):
             raise self._not_found(" as a ref: restore a whole branch, or copy its files with cp")
-        found = [(name, one) for name in now if (one := subject_of(name, job.to))]
+        found = [(name, one) for name in now if (one := subject_of(name, job.to)) is not None]
         if not found:
             raise errors.NotFound(
                 f"{shown(KIND, job.to)} is in no repository that exists now: restore {top} as a whole, or "
