@@ -68,6 +68,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has uploaded no object for {{ $value | humanizeDuration }}, and chunks wait"
+      - alert: AspenSnapshotOverdue
+        expr: min without (instance) (aspen_snapshots_overdue) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The schedule has not taken a snapshot that is due"
       # Every node serves the same series of topics and hooks, so these rules drop the label "instance".
       - alert: AspenGroupDeadLetters
         expr: max without (instance) (aspen_topics_group_dead_letters) > 0

@@ -48,6 +48,7 @@ tests:
       - {series: 'aspen_topics_group_dead_letters{instance="a", topic="t", group="fine"}', values: 0x10}
       - {series: 'aspen_topics_group_oldest_message_age_seconds{instance="a", topic="t", group="g"}', values: 4000+60x10}
       - {series: 'aspen_cluster_hook_dead_letters{instance="a", hook="h"}', values: 1x10}
+      - {series: 'aspen_snapshots_overdue{instance="a"}', values: 1x10}
       - {series: 'aspen_cluster_hook_lag_seconds{instance="a", hook="h"}', values: 700+60x10}
       - {series: 'aspen_cluster_hook_lag_seconds{instance="a", hook="fine"}', values: 0x10}
       - {series: 'aspen_cluster_hook_lag_seconds{instance="cut off", hook="fine"}', values: 700+60x10}
@@ -59,6 +60,7 @@ tests:
           - {labels: '{alertname="AspenGroupLagging", group="g"}', value: 1}
           - {labels: '{alertname="AspenHookDeadLetters", hook="h"}', value: 1}
           - {labels: '{alertname="AspenHookLagging", hook="h"}', value: 1}
+          - {labels: '{alertname="AspenSnapshotOverdue"}', value: 1}
 
   - name: only a running hook in a cluster of several needs a standby
     interval: 1m

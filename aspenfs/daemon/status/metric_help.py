@@ -97,6 +97,10 @@ HELP: Final = {
     "forge_repositories": "Repositories in forge/.",
     "forge_open_issues": "Open issues of all repositories.",
     "forge_open_patches": "Open patches of all repositories.",
+    # --- snapshots ---
+    "snapshots_kept": "Snapshots of the cluster.",
+    "snapshots_overdue": "Periods of the schedule whose snapshot has not been taken in time.",
+    "snapshots_newest_age_seconds": "Age of the newest snapshot, if there is one.",
     # --- topics ---
     "topics": "Topics, with those for dead letters.",
     "topics_messages": "Messages in all topics.",

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import DIRECTORY
-from aspenfs.kv import keys
+from aspenfs.kv import keys, snapshots
 from aspenfs.kv.keys import KEYS, pack_u64
 from aspenfs.kv.state import Scannable
 from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
@@ -23,7 +23,14 @@ _LOST_BYTES_MAX: Final = 1 << 31  # in one extent, whose length has 32 bits
 _RECREATABLE_KINDS: Final = frozenset(
     kind >> 12 for kind in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO, stat.S_IFSOCK)
 )
-_TREES: Final = {b"f/": "files/", b"g/": "forge/", KEYS: "kv/", b"q/": "topics/", b"s/": "secrets/"}
+_TREES: Final = {
+    b"f/": "files/",
+    b"g/": "forge/",
+    KEYS: "kv/",
+    b"q/": "topics/",
+    b"s/": "secrets/",
+    snapshots.KEYSPACE: ".snapshots/",
+}
 _OF_INODES: Final = {
     layout.INODE_PREFIX: "owner, mode, size and times",
     layout.XATTR_PREFIX: "an extended attribute",
@@ -118,6 +125,10 @@ def _place(key: bytes, paths: dict[int, str]) -> RowDescription:
         return RowDescription(paths[_inode(key)], what)
     if key.startswith(KEYS):
         return RowDescription(f"kv/{_text(key[2:])}", "the key")
+    if key.startswith(snapshots.KEPT):
+        return RowDescription(
+            "", f"a row that only snapshots have, {_bound(snapshots.split_kept_key(key)[0])}"
+        )
     if key.startswith(keys.VERSION_OF):
         return RowDescription("", f"an old version of the key {_text(key[2:-10])}")
     return RowDescription("", f"a row of the store's own, {key[:40].hex()}")

@@ -25,6 +25,15 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError
 from aspenfs.features.files.cli.client import path_in_cluster
+from aspenfs.features.snapshots.core.actions import (
+    ADDED,
+    DIFFERS,
+    LEASED,
+    MODIFIED,
+    REMOVED,
+    RENAMED,
+    SKIPPED,
+)
 from aspenfs.text import json_bytes
 
 _PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/, kv/ or forge/."
@@ -34,7 +43,7 @@ _NAMES_HELP: Final = (
 _TREES: Final = re.compile("(files|kv|forge|secrets)(/|$)")
 _PATH: Final = click.Path(readable=False)
 _PROGRESS_S: Final = 5.0  # between two lines of progress, without a terminal
-_MARKS: Final = {"added": "+", "removed": "-", "modified": "M", "renamed": "R"}
+_MARKS: Final = {ADDED: "+", REMOVED: "-", MODIFIED: "M", RENAMED: "R"}
 _SCHEDULES: Final = ("hourly=24,daily=7", "hourly=24,daily=7,weekly=4,monthly=12", "daily=7", "off")
 
 
@@ -219,6 +228,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
     be interrupted, and run again to finish. Keys with a lease are left alone.
     """
     entries: list[Any] = []
+    reasons: set[str] = set()
     with ProgressReporter(quiet=as_json) as progress:
 
         def receive(item: Any) -> None:
@@ -226,6 +236,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
                 if as_json:
                     entries.append(_for_json(entry))
                 elif "reason" in entry:
+                    reasons.add(entry["reason"])
                     click.echo(f"aspen: skipped {escape_bytes(entry['path'])}: {entry['reason']}", err=True)
                 else:
                     click.echo(f"{entry['action']} {escape_bytes(entry['path'])}")
@@ -237,14 +248,14 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
     if as_json:
         print_json({**result, "entries": entries, "dry_run": params["dry_run"]})
     else:
-        words = {"leased": "left alone for their lease"}
+        words = {LEASED: "left alone for their lease"}
         done = ", ".join(
             f"{count:,} {words.get(action, action)}" for action, count in counts.items() if count
         )
         click.echo(f"{'a dry run ' * params['dry_run']}from {result['snapshot']}: {done or 'nothing'}")
-        if counts["skipped"] and not params["overwrite"]:
+        if DIFFERS in reasons:
             click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
-    if counts["skipped"]:
+    if counts[SKIPPED]:
         sys.exit(EXIT_REFUSED)
 
 

@@ -7,18 +7,8 @@ from typing import NamedTuple
 from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.directory_paths import subdirectory_path
-from aspenfs.features.snapshots.service.job import (
-    ADDED,
-    MODIFIED,
-    REMOVED,
-    RENAMED,
-    Diff,
-    PagedRows,
-    Report,
-    paired,
-    rows_below,
-    shown,
-)
+from aspenfs.features.snapshots.core.actions import ADDED, MODIFIED, REMOVED, RENAMED
+from aspenfs.features.snapshots.service.job import Diff, PagedRows, Report, paired, rows_below, shown
 from aspenfs.features.snapshots.tree.files import KIND, FilesReader
 from aspenfs.limits import CHUNK_BYTES_MAX
 
@@ -90,7 +80,7 @@ async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, r
 
 
 class FilesDiff:
-    """One comparison. An inode that has lost one name and gained another counts as renamed."""
+    """One comparison. An inode at a name that is gone and at one that is new counts as renamed."""
 
     def __init__(self, job: Diff, old: FilesReader, new: FilesReader) -> None:
         self._job, self._report, self._old, self._new = job, job.report, old, new
@@ -129,16 +119,11 @@ class FilesDiff:
 
     async def _compare(self, before: Entry, after: Entry) -> None:
         """Compares what one name has led to before and after."""
-        if before.ino == after.ino:
+        if before.ino and after.ino and before.is_directory == after.is_directory:
             await self._pair(before, after)
             return
-        entries = before, after
-        has_moved = _has_name(self._new, before.ino), _has_name(self._old, after.ino)
-        if before.ino and after.ino and not any(has_moved) and before.is_directory == after.is_directory:
-            await self._pair(before, after)
-            return
-        for side, entry in enumerate(entries):
-            if not has_moved[side]:
+        for side, entry in enumerate((before, after)):
+            if not _has_name(self._old if side else self._new, entry.ino):
                 await self._alone(side, entry)
             elif others := self._moved[1 - side].get(entry.ino):
                 source, target = (others.pop(), entry) if side else (entry, others.pop())

@@ -16,19 +16,16 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.rename import rename
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.features.snapshots.service.files_diff import Entry, entry_at, is_same, paired_entries
-from aspenfs.features.snapshots.service.job import (
+from aspenfs.features.snapshots.core.actions import (
     DELETED,
     DIFFERS,
     OVERWRITTEN,
     RESTORED,
     SKIPPED,
     UNCHANGED,
-    PresentRows,
-    Restore,
-    rows_below,
-    shown,
 )
+from aspenfs.features.snapshots.service.files_diff import Entry, entry_at, is_same, paired_entries
+from aspenfs.features.snapshots.service.job import PresentRows, Restore, rows_below, shown
 from aspenfs.features.snapshots.tree.files import KIND, FilesReader, OldFiles
 from aspenfs.limits import MIB
 from aspenfs.vfs.filesystem import FileSystem

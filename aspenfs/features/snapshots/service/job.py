@@ -13,15 +13,6 @@ from aspenfs.kv.as_of import PAGE_ROWS, AsOf, Rows, Span
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Record, prefix_end
 
-ADDED, REMOVED, MODIFIED, RENAMED = "added", "removed", "modified", "renamed"
-RESTORED, OVERWRITTEN, DELETED, UNCHANGED, SKIPPED = (
-    "restored",
-    "overwritten",
-    "deleted",
-    "unchanged",
-    "skipped",
-)
-DIFFERS: Final = "it differs from the snapshot"
 _TURN_S: Final = 0.005  # of work, before other tasks run
 _BEAT_S: Final = 0.25  # between two items, which also keep the client from timing out
 _ENTRIES_MAX: Final = 256  # of one item

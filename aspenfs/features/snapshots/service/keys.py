@@ -10,30 +10,25 @@ from aspenfs import errors
 from aspenfs.features.kv.tree import paths
 from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME
 from aspenfs.features.kv.tree.key_space import MARKERS
-from aspenfs.features.snapshots.service.job import (
+from aspenfs.features.snapshots.core.actions import (
     ADDED,
     DELETED,
     DIFFERS,
+    LEASED,
     MODIFIED,
     OVERWRITTEN,
     REMOVED,
     RESTORED,
     SKIPPED,
     UNCHANGED,
-    Diff,
-    PresentRows,
-    Restore,
-    paired,
-    rows_below,
-    shown,
 )
+from aspenfs.features.snapshots.service.job import Diff, PresentRows, Restore, paired, rows_below, shown
 from aspenfs.features.snapshots.tree.keys import KIND
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 
-LEASED: Final = "leased"  # the action for a key with a lease, which a restore leaves alone
 _PAGE_ROWS: Final = 32  # a value may have 1 MiB
 _ROW_BYTES: Final = 32  # of an operation and its compare, besides key, value and attributes
 

@@ -85,7 +85,7 @@ class SnapshotsMonitor:
             return {}
         now_ns = self._catalog.clock.time_ns()
         series: dict[str, float] = {
-            "count": len(snapshots),
+            "kept": len(snapshots),
             "overdue": len(list(found.missed(now_ns // 10**9))),
         }
         if snapshots:

@@ -7,16 +7,8 @@ from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
 from aspenfs.features.forge.core.tracker.issue_store import read_item
 from aspenfs.features.forge.tree.browse.issues import item_name
-from aspenfs.features.snapshots.service.job import (
-    ADDED,
-    MODIFIED,
-    REMOVED,
-    RENAMED,
-    Diff,
-    PagedRows,
-    paired,
-    rows_below,
-)
+from aspenfs.features.snapshots.core.actions import ADDED, MODIFIED, REMOVED, RENAMED
+from aspenfs.features.snapshots.service.job import Diff, PagedRows, paired, rows_below
 from aspenfs.features.snapshots.service.repositories import (
     DESCRIPTION,
     ITEM_FOLDERS,

@@ -20,17 +20,15 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import ScratchRepository
-from aspenfs.features.snapshots.service.job import (
+from aspenfs.features.snapshots.core.actions import (
     DELETED,
     DIFFERS,
     OVERWRITTEN,
     RESTORED,
     SKIPPED,
     UNCHANGED,
-    PresentRows,
-    Restore,
-    shown,
 )
+from aspenfs.features.snapshots.service.job import PresentRows, Restore, shown
 from aspenfs.features.snapshots.service.repositories import (
     DESCRIPTION,
     HEAD,

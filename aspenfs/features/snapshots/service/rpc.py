@@ -7,14 +7,13 @@ from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
+from aspenfs.features.snapshots.core.actions import OF_RESTORES, SKIPPED, UNCHANGED
 from aspenfs.features.snapshots.core.catalog import Snapshot
-from aspenfs.features.snapshots.service import job, keys
-from aspenfs.features.snapshots.service.job import Diff, PresentRows, Report, Restore
+from aspenfs.features.snapshots.service.job import Diff, PresentRows, Report, Restore, shown
 from aspenfs.features.snapshots.service.parts import supported
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 
 T = TypeVar("T")
-_RESTORE_ACTIONS: Final = job.RESTORED, job.OVERWRITTEN, job.DELETED, job.UNCHANGED, job.SKIPPED, keys.LEASED
 _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"
 _NO_SECRETS: Final = "no snapshot has secrets: `aspen secrets get --version` reads an earlier version of one"
 
@@ -73,7 +72,7 @@ class SnapshotControl:
             raise errors.InvalidArgument(_NO_SECRETS)
         if tree not in self._supported or b"\0" in path or {b"", b".", b".."} & set(names):
             raise errors.InvalidArgument(
-                f"{job.shown(tree, names)!r:.200} is not a path in files/, kv/ or forge/"
+                f"{shown(tree, names)!r:.200} is not a path in files/, kv/ or forge/"
             )
         return tree, names
 
@@ -141,9 +140,7 @@ class SnapshotControl:
         if self._is_restoring:
             raise errors.Busy("another restore is running on this node: wait for its end")
         is_verbose = is_verbose or is_dry_run
-        quiet = [
-            one for one in _RESTORE_ACTIONS if one == job.UNCHANGED or not (is_verbose or one == job.SKIPPED)
-        ]
+        quiet = [one for one in OF_RESTORES if one == UNCHANGED or not (is_verbose or one == SKIPPED)]
         report = Report(call, quiet)
         try:
             self._is_restoring = True
@@ -157,7 +154,7 @@ class SnapshotControl:
         finally:
             self._is_restoring = False
         await report.flush()
-        counts = {action: report.counts[action] for action in _RESTORE_ACTIONS}
+        counts = {action: report.counts[action] for action in OF_RESTORES}
         return {"snapshot": snapshot.name, "counts": counts, "bytes": report.bytes}
 
     async def _schedule(self, call: Call) -> Any:

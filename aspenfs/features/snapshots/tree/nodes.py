@@ -9,7 +9,7 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile
 # What a node is, in the same way on every host: its snapshot's revision, its kind, and a key within that
 # kind. It consists of values for the ledger.
 Place = tuple[int, bytes, Any]
-CACHED_S: Final = 600.0  # a deletion invalidates what the kernel has cached
+CACHED_S: Final = 600.0  # nothing below a snapshot's name changes, and a deletion invalidates that name
 
 
 class Node:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from aspenfs import errors
 from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
@@ -151,8 +151,10 @@ class SnapshotFile(OpenFile):
 
     is_local = True
 
-    def __init__(self, opening: Callable[[], Awaitable[tuple[View, OpenFile]]]) -> None:
-        self._opening = opening
+    def __init__(
+        self, ino: int, revision: int, opening: Callable[[], Awaitable[tuple[View, OpenFile]]]
+    ) -> None:
+        self.ino, self.revision, self._opening = ino, revision, opening
         self._opened: tuple[View, OpenFile] | None = None
 
     def describe(self) -> tuple[()]:
@@ -202,7 +204,11 @@ class SnapshotsTree(Tree):
         self._views = WeakValueDictionary[int, View]()
         # `ino` sets it apart from an export of the same trees, whose client has a root of its own.
         whole = 0, TOP, tuple(Window(tuple(makers), ino=self.root))
-        self._inodes, self._numbers = {self.root: _Inode(whole)}, dict[Place, int]({whole: self.root})
+        self._inodes: dict[int, _Inode] = {}
+        self._numbers: dict[Place, int] = {}
+        self._tops: set[int] = set()
+        self._files = WeakSet[SnapshotFile]()
+        self._add(self.root, whole)
 
     # --- snapshots and windows ---
 
@@ -266,8 +272,13 @@ class SnapshotsTree(Tree):
             ino = (_hash(revision) + key) & INO_MASK if kind == files.KIND else _hash(place)
             while ino < _FIRST_INO or ino in self._inodes:
                 ino = _hash(ino)
-            self._numbers[place], self._inodes[ino] = ino, _Inode(place)
+            self._add(ino, place)
         return ino
+
+    def _add(self, ino: int, place: Place) -> None:
+        self._numbers[place], self._inodes[ino] = ino, _Inode(place)
+        if place[1] == TOP:
+            self._tops.add(ino)
 
     def _attr(self, node: Node, parent: int) -> Attr:
         view = self._views.get(node.place[0]) or self._view_at(node.place[0])
@@ -384,10 +395,15 @@ class SnapshotsTree(Tree):
         assert view is not None  # only a top directory has none
         return view, file
 
+    def _file(self, ino: int, caller: Caller | None) -> SnapshotFile:
+        file = SnapshotFile(ino, self._inode(ino).place[0], partial(self._open, ino, caller))
+        self._files.add(file)
+        return file
+
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise errors.ReadOnly("a snapshot never changes")
-        file = SnapshotFile(partial(self._open, ino, caller))
+        file = self._file(ino, caller)
         content = await file.content()
         file.direct_io, file.keep_cache = content.direct_io, content.keep_cache
         return file
@@ -404,14 +420,15 @@ class SnapshotsTree(Tree):
 
     def adopt(self, described: Mapping[int, Place], last_ino: int) -> None:
         for ino, place in described.items():
-            self._inodes[ino], self._numbers[place] = _Inode(place), ino
+            self._add(ino, place)
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
-        return SnapshotFile(partial(self._open, ino, None))
+        return self._file(ino, None)
 
     def forgotten(self, ino: int) -> None:
         if ino != self.root and (inode := self._inodes.pop(ino, None)) is not None:
             self._numbers.pop(inode.place, None)
+            self._tops.discard(ino)
 
     def replaced(self) -> None:
         self.changed_ns = max(self.changed_ns + 1, self.catalog.clock.time_ns())
@@ -423,8 +440,7 @@ class SnapshotsTree(Tree):
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         if event.key.startswith(NAMED):
             gone = event.previous.create_revision if event.previous and not event.record else None
-            for ino, inode in list(self._inodes.items()):
-                if inode.place[1] == TOP:
-                    yield Invalidation(parent=ino, name=event.key[len(NAMED) :])
-                elif inode.place[0] == gone:
-                    yield Invalidation(ino, data=True)
+            for ino in list(self._tops):
+                yield Invalidation(parent=ino, name=event.key[len(NAMED) :])
+            for ino in {file.ino for file in self._files if file.revision == gone}:
+                yield Invalidation(ino, data=True)  # the other pages are out of reach, since an open fails

@@ -1,0 +1,10 @@
+"""The words in which diff and restore report on a path. They are part of the commands' JSON."""
+
+from typing import Final
+
+ADDED, REMOVED, MODIFIED, RENAMED = "added", "removed", "modified", "renamed"
+RESTORED, OVERWRITTEN, DELETED = "restored", "overwritten", "deleted"
+UNCHANGED, SKIPPED = "unchanged", "skipped"
+LEASED: Final = "leased"  # a key with a lease, which a restore leaves alone
+OF_RESTORES: Final = RESTORED, OVERWRITTEN, DELETED, UNCHANGED, SKIPPED, LEASED
+DIFFERS: Final = "it differs from the snapshot"  # the reason for most that is skipped
