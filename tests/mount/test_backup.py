@@ -88,6 +88,9 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     own_mount.aspen("kv", "put", "app/db", "one")
     own_mount.aspen("kv", "put", "app/db", "two")
     push_a_repository(own_mount, tmp_path / "work")
+    (files / "former").write_bytes(former := os.urandom(1_200_000))
+    own_mount.aspen("snapshot", "create", "monday")
+    (files / "former").unlink()
     wanted = tree(files)
     stop = threading.Event()
 
@@ -120,8 +123,10 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
         restored = tree(other.mountpoint / "files")
         assert {name: what for name, what in restored.items() if "load" not in name} == wanted
         assert other.aspen("kv", "get", "app/db") == b"two"
+        assert (other.mountpoint / ".snapshots/monday/files/former").read_bytes() == former
         (other.mountpoint / "files/new").write_bytes(os.urandom(100_000))
         other.aspen("kv", "put", "app/db", "three")
+        assert (other.mountpoint / ".snapshots/monday/kv/app/db").read_bytes() == b"two"
         assert b"clean" in other.aspen("check")
         status = json.loads(other.aspen("status", "--json"))
         assert status["healthy"], status

@@ -145,6 +145,26 @@ def test_a_disk_that_is_filled_whenever_there_is_room_recovers_by_deleting_files
     assert_clean(small)
 
 
+def test_a_disk_that_snapshots_fill_says_so_and_recovers_by_deleting_them(small: Mount) -> None:
+    files = small.mountpoint / "files"
+    for number in range(20):
+        write(files / f"{CHUNK}-{number}", content(number))
+    kept = list(files.iterdir())
+    small.aspen("snapshot", "create", "early")
+    there = fill(files, first=20)
+    for path in kept:
+        path.unlink()
+    assert wait_for(lambda: b"1 snapshot keeps" in small.aspen("status", check=False), RECOVERY_S)
+    assert (small.mountpoint / f".snapshots/early/files/{CHUNK}-3").read_bytes() == content(3)
+    assert b"would free 20 MiB" in small.aspen("snapshot", "list")
+    small.aspen("snapshot", "delete", "early")
+    for number in range(10):
+        until_it_writes(files / f"{CHUNK}-{50_000 + number}", content(50_000 + number))
+    assert_lives(small)
+    assert_intact(there)
+    assert small.aspen("check").endswith(b"clean\n")
+
+
 def test_space_freed_outside_makes_writes_work_again(small: Mount, disk: Path) -> None:
     files = small.mountpoint / "files"
     write(files / f"{CHUNK}-0", content(0))

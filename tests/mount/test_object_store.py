@@ -160,6 +160,22 @@ def test_check_mends_objects_and_names_foreign_ones(hosts: Cluster, bucket: Buck
     hosts.wait_for(lambda: not node.call("chunks.status")["stores"])
 
 
+def test_a_snapshot_keeps_the_objects_of_a_removed_file(hosts: Cluster) -> None:
+    node = hosts[1]
+    aspen(node, "snapshot", "create", "one")
+    node.sh("rm files/data")
+    write(node, "other", 40 * MIB)  # more than the cache holds
+    wait_moved(node)
+    node.stop()
+    node.start()
+    assert ask(node, "snapshot", "list")["total_bytes"] // MIB == SIZE // MIB
+    assert (node.mountpoint / ".snapshots/one/files/data").read_bytes() == content("data", SIZE)
+    aspen(node, "snapshot", "restore", "one", "files/data")
+    aspen(node, "snapshot", "delete", "one")
+    assert_reads(node, "data", SIZE)
+    assert aspen(node, "check").endswith(b"clean\n")
+
+
 def test_a_thin_backup_is_only_read_or_copied(hosts: Cluster, bucket: Bucket, tmp_path: Path) -> None:
     node, reader, copier = hosts
     file = tmp_path / "thin"

@@ -145,3 +145,23 @@ def test_a_node_alone_gives_damaged_rows_up_and_keeps_all_else(own_mount: Mount)
     (files / "docs/bytes").unlink()
     (files / "docs/inode").write_bytes(b"new")
     assert b"clean" in own_mount.aspen("check")
+
+
+def test_a_repair_keeps_snapshots_and_names_one_that_has_lost_a_row(own_mount: Mount) -> None:
+    files, old, large = (
+        own_mount.mountpoint / "files",
+        own_mount.mountpoint / ".snapshots/one/files",
+        os.urandom(99_000),
+    )
+    (files / "small").write_bytes(b"former content")
+    (files / "large").write_bytes(large)
+    own_mount.aspen("snapshot", "create", "one")
+    for path in files.iterdir():
+        path.write_bytes(b"new")
+    replace(finished(own_mount), b"former content", b"farmer content")
+    assert b".snapshots/one: has lost 1 of" in own_mount.aspen("check", "--offline", "--repair", check=False)
+    own_mount.start()
+    assert (old / "large").read_bytes() == large
+    assert read((old / "small").read_bytes) is None, "lost bytes are no zeros"
+    own_mount.aspen("snapshot", "delete", "one")
+    assert own_mount.aspen("check").endswith(b"clean\n")

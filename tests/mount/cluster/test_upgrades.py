@@ -276,8 +276,12 @@ def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: 
         assert share_locks(first, last)
         assert len(set(cluster.digests().values())) == 1
         assert (level(first), to_upgrade(first)) == (levels.TRASH, ["n2", "n3"])
+        assert "on n2, n3" in first.refused("snapshot", "create")
+        assert "on n2, n3" in first.refused("snapshot", "schedule", "daily=7")
         for node in (second, last):
             upgrade(node)
             restart(node, cluster)
         wait_level(cluster, levels.KNOWN)
+        first.aspen("snapshot", "create", "upgraded")
+        assert last.sh("rm files/by-1; cat .snapshots/upgraded/files/by-1") == "files\n"
         assert last.aspen("check").decode().endswith("clean\n")
