@@ -27,7 +27,7 @@ from aspenfs.kv.speculative import writers
 from aspenfs.kv.state import Effect, Outcome, State, first
 from aspenfs.kv.types import Batch, Compare, Event, Operation, Record, prefix_end
 from aspenfs.kv.watch import Signal, Watcher, WatchHub
-from aspenfs.limits import LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
+from aspenfs.limits import HANDOVER_TTL_MS, LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
 
 Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
@@ -120,12 +120,20 @@ class Engine:
         commands.check_natural(lease)
         return self._command(commands.LEASE_REVOKE, lease)
 
-    def expire_command(self) -> Command | None:
+    def expire_command(self, *, is_alone: bool = True) -> Command | None:
         """Builds the command that ends up to LEASE_EXPIRE_MAX expired leases; None if there are none. It is
         cheap.
         """
-        due = self.expired_leases()[:LEASE_EXPIRE_MAX]
-        return self._command(commands.LEASE_EXPIRE, *due) if due else None
+        due = [lease for lease in self.expired_leases() if is_alone or not self._was_just_renewed(lease)]
+        return self._command(commands.LEASE_EXPIRE, *due[:LEASE_EXPIRE_MAX]) if due else None
+
+    def _was_just_renewed(self, lease: int) -> bool:
+        """Whether less than its TTL has passed since this node applied the renewal of a daemon's lease. A
+        node that has just started stamps an old log time, which another node's stamp then overtakes.
+        """
+        age_ms = (self._clock.monotonic_ns() - self._renewed_ns.get(lease, -_NEVER)) // _NS_PER_MS
+        is_young = age_ms < min(leases.require(self.overlay, lease).ttl_ms, HANDOVER_TTL_MS)
+        return is_young and not leases.is_of_user(self.overlay, lease)
 
     def time_command(self) -> Command | None:
         """Builds a command that records log time if a crash would otherwise extend a lease by much; else
@@ -284,6 +292,7 @@ class Engine:
         """Reloads every value that the engine caches from the state."""
         self._history = HistorySize(self.overlay)
         self._expiry_ns = 0  # no lease ends before; 0 = unknown
+        self._renewed_ns: dict[int, int] = {}  # by lease: when this node applied its last grant or renewal
         self._note_level()
         self._note_journal()
         self._note_snapshots()
@@ -313,6 +322,10 @@ class Engine:
                     self._history.note_version(key, record)
             elif kind == keys.LEASE:  # a renewal must not cost a walk through all leases
                 self._expiry_ns = min(self._expiry_ns, leases.deadline_of(record)) if record else 0
+                if record is None:
+                    self._renewed_ns.pop(int.from_bytes(key[2:]), None)
+                else:
+                    self._renewed_ns[int.from_bytes(key[2:])] = self._clock.monotonic_ns()
             elif kind == keys.LOG_TIME:
                 self.log_clock.now_ns()  # makes the log clock continue from the new value
             elif kind == keys.COMPACTED:

@@ -65,7 +65,7 @@ class StoreMaintenance:
 
     async def expire_leases(self) -> None:
         """Ends the expired leases. If there are none, a single node may record log time instead."""
-        command = self._engine.expire_command()
+        command = self._engine.expire_command(is_alone=self._consensus.replica.alone)
         if self._consensus.replica.alone:
             command = command or self._engine.time_command()
         elif command is not None:
@@ -73,7 +73,7 @@ class StoreMaintenance:
             # renew.
             await self._consensus.read_index()
             self._look_for_outage()
-            command = self._engine.expire_command() if self._consensus.leading else None
+            command = self._engine.expire_command(is_alone=False) if self._consensus.leading else None
         if command is not None:
             await self._writer.execute(command)
 

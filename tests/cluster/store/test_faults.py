@@ -113,7 +113,7 @@ def test_a_bug_in_a_chore_ends_the_store(tmp_path: Path, caplog: pytest.LogCaptu
     async def main() -> None:
         store = open_store(tmp_path)
 
-        def broken() -> None:
+        def broken(**_: object) -> None:
             raise ZeroDivisionError
 
         store.engine.expire_command = broken  # type: ignore[method-assign]

@@ -96,6 +96,19 @@ def test_a_restarted_node_learns_of_the_outage_from_another_nodes_stamp(tmp_path
     assert node.left_s == pytest.approx(51, abs=1.5)
 
 
+def test_a_session_with_the_old_stamp_of_a_restarted_node_gets_its_whole_ttl(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.engine.submit(node.engine.revoke_command(USERS))
+    before_ns = node.engine.log_clock.now_ns()
+    node.see(100, 1, "none")
+    node.engine.submit(Command(LEASE_KEEPALIVE, before_ns, None, (MOUNTS,)))
+    node.see(59, 2)
+    assert node.engine.expired_leases() == [MOUNTS]
+    assert node.engine.expire_command(is_alone=False) is None
+    node.see(1, 2)
+    assert node.engine.expire_command(is_alone=False).body == (MOUNTS,)
+
+
 def test_a_lease_on_a_node_alone_goes_on_where_it_was_after_each_crash(tmp_path: Path) -> None:
     node = Node(tmp_path)
     for left_s in 40, 20:
