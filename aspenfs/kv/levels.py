@@ -27,6 +27,7 @@ CLUSTER_ACL: Final = 4  # the mount option `acl` is recorded, and every later mo
 HOOK_SETTINGS: Final = 4  # hooks with headers, proxies, several keys, jitter, and other new settings
 KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
 POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
+LOGINS: Final = 4  # auth methods other than AppRole, and identities, which older releases would not enforce
 SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
 
 KNOWN: Final = SAFE_PASSES  # the highest level that this release supports

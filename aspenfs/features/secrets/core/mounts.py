@@ -245,7 +245,9 @@ def _check_config(mount: EngineMount, changed: Mapping[str, Any]) -> None:
         )
     if tuning.token_type not in TOKEN_TYPES:
         raise errors.InvalidArgument(f"token_type: is not one of {', '.join(TOKEN_TYPES)}")
-    if tuning.token_type != TOKEN_TYPES[0] and mount.type != "approle":
+    if tuning.token_type != TOKEN_TYPES[0] and (
+        not mount.path.startswith("auth/") or mount.type in ("token", "unix")
+    ):
         raise errors.InvalidArgument("token_type: can only be set for an auth method with a login")
 
 

@@ -37,7 +37,8 @@ class CallerIdentity:
     `name` is for audit records and messages: "uid 1000", "token <accessor>". `entity` names the same person
     or program across auth methods, for policy templates and audit. `token` is the accessor of the caller's
     token, if any, and `metadata` is that token's. `shown` is the token as it was presented, for paths that
-    take it as an argument or return it. `remote` is the address of a network client.
+    take it as an argument or return it. `remote` is the address of a network client. `certificates` is the
+    chain that it has shown in TLS, as DER with its own first.
     """
 
     name: str
@@ -50,6 +51,7 @@ class CallerIdentity:
     metadata: Mapping[str, str] = field(default_factory=dict)
     shown: str = field(default="", repr=False)
     remote: str = ""
+    certificates: Sequence[bytes] = field(default=(), repr=False)
 
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))

@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.secrets.core import routes
 from aspenfs.features.secrets.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
+from aspenfs.features.secrets.core.auth.method import Fetch, no_fetch
+from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.policy import Acl
 from aspenfs.features.secrets.core.executor import Executor, run_inline
 from aspenfs.features.secrets.core.request import (
@@ -46,6 +48,7 @@ class CallerCredentials(NamedTuple):
     pid: int | None = None
     remote: str = ""
     client: str = ""  # the name of the client mount whose token this is
+    certificates: tuple[bytes, ...] = ()  # the chain that it has shown in TLS, as DER with its own first
 
 
 class SecretsCore:
@@ -68,9 +71,10 @@ class SecretsCore:
         audit: Audit | None = None,
         node: NodeDescription = ALONE,
         inherited: dict[str, Any] | None = None,
+        fetch: Fetch = no_fetch,
     ) -> None:
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
-        self.owner, self.audit = owner, audit or NoAudit()
+        self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
         self.seal = Seal(store, keys, clock, entropy, inherited)
         self.members = members(self.seal)
         self.status = SystemStatus(self.seal, clock, node)
@@ -84,7 +88,7 @@ class SecretsCore:
         realm = self.seal.needed().realm
         if self._opened is None or self._opened[0] != realm:
             opened = UnsealedCore(
-                self.store, self.seal, self.clock, self.entropy, self.work, realm, self._system()
+                self.store, self.seal, self.clock, self.entropy, self.work, realm, self._system(), self._fetch
             )
             self._opened = realm, opened
         return self._opened[1]
@@ -145,7 +149,7 @@ class SecretsCore:
     def _entry(
         self, who: CallerCredentials, operation: SecretsOperation, shown: str, token: str = ""
     ) -> AuditScope:
-        _, uid, gid, pid, remote, client = who
+        _, uid, gid, pid, remote, client, _ = who
         access = AuditRecord(
             operation, shown, uid=uid, gid=gid, pid=pid, token=token, remote=remote, client=client
         )
@@ -178,11 +182,13 @@ class SecretsCore:
             if operation is SecretsOperation.UPDATE and await target.creates():
                 operation = SecretsOperation.CREATE
             target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s)
-        response = await target.handle(operation, data, identity)
-        mount = target.mount.path
-        if response.auth is not None and "client_token" not in response.auth:
-            response = await opened.tokens.login(response, path)
-        response = await opened.leases.begin(response, mount, path, identity)
+        if target.is_open and target.mount.type in METHODS:
+            login = partial(opened.logins.login, entry, target.mount) if target.is_login else None
+            answer = partial(target.handle, operation, data, identity, login)
+            response = await opened.logins.attempt(entry, target.mount, identity, answer)
+        else:
+            response = await target.handle(operation, data, identity)
+        response = await opened.leases.begin(response, target.mount.path, path, identity)
         if not target.can_be_wrapped:
             return _unwrapped(response, wrap_ttl_s)
         covered = await opened.wrapping.cover(response, wrap_ttl_s, path)
@@ -193,7 +199,8 @@ class SecretsCore:
         self, opened: UnsealedCore, caller: CallerCredentials, *, is_use: bool = True
     ) -> CallerIdentity:
         if caller.token is not None:
-            return await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use)
+            known = await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use)
+            return replace(known, certificates=caller.certificates) if caller.certificates else known
         if caller.uid is None or caller.gid is None:
             raise errors.AccessDenied("permission denied: show a token")
         uid = 0 if caller.uid == self.owner else caller.uid
@@ -252,6 +259,7 @@ def anonymous_identity(caller: CallerCredentials) -> CallerIdentity:
         pid=caller.pid,
         shown=caller.token or "",
         remote=caller.remote,
+        certificates=caller.certificates,
     )
 
 

@@ -1,12 +1,14 @@
 """The table of all routes below sys/ and auth/, with their verbs, fields and required capabilities.
 
 A request for any other path below these two gets NotFound without reaching a handler. `auth/approle` stands
-for every mount of that type. A field given with a value is one that Vault 2.0 has and aspenfs does not
-support; the value is Vault's default (`schema.py`). The handlers are in `system/` and `auth/`.
+for every mount of that type; each auth method lists its own routes (`auth/methods.py`).
+A field given with a value is one that Vault 2.0 has and aspenfs does not support; the value is Vault's
+default (`schema.py`). The handlers are in `system/` and `auth/`.
 """
 
 from typing import Final
 
+from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.schema import ANY, NONE, ApiRoute, Fields, RouteMatch, RouteTable
 
@@ -17,7 +19,7 @@ ROUTE_PREFIXES: Final = {
     "wrapping": "sys/wrapping",
     "token": "auth/token",
     "unix": "auth/unix",
-    "approle": "auth/approle",
+    **{kind: method.prefix for kind, method in METHODS.items()},
 }
 _EITHER: Final = (True, False)
 
@@ -96,22 +98,6 @@ _TOKEN_ROLE: Final = _ROLE | Fields(
     "allowed_entity_aliases allowed_policies allowed_policies_glob bound_cidrs disallowed_policies "
     "disallowed_policies_glob explicit_max_ttl orphan path_suffix renewable"
 )
-_APPROLE: Final = _ROLE | Fields(
-    "bind_secret_id bound_cidr_list enable_local_secret_ids local_secret_ids policies role_id "
-    "secret_id_bound_cidrs secret_id_num_uses secret_id_ttl token_max_ttl token_policies token_ttl",
-    alias_metadata=None,
-)
-_NEW_SECRET_ID: Final = Fields("cidr_list metadata num_uses token_bound_cidrs ttl")
-_SECRET_ID: Final = Fields("secret_id")
-_SECRET_ID_ACCESSOR: Final = Fields("secret_id_accessor")
-_AN_APPROLE: Final = "auth/approle/role/{role_name}"
-
-
-def _role_field(path: str, names: str = "") -> ApiRoute:
-    """Returns the route that reads, writes and resets a single field of an AppRole."""
-    taken = Fields(names or path.replace("-", "_"))
-    return ApiRoute(f"{_AN_APPROLE}/{path}", read=NONE, update=taken, delete=NONE)
-
 
 # These are answered on a sealed node too.
 SEALED: Final = (
@@ -212,36 +198,15 @@ ROUTES: Final = RouteTable(
     # the handler refuses unknown fields.
     ApiRoute("auth/unix/users", list=NONE),
     ApiRoute("auth/unix/users/{name}", read=NONE, create=ANY, update=ANY, delete=NONE),
-    # AppRole
-    ApiRoute("auth/approle/login", update=Fields("role_id secret_id"), is_open=True),
-    ApiRoute("auth/approle/role", list=NONE),
-    ApiRoute(_AN_APPROLE, read=NONE, create=_APPROLE, update=_APPROLE, delete=NONE),
-    _role_field("bind-secret-id"),
-    _role_field("bound-cidr-list", "bound_cidr_list secret_id_bound_cidrs"),
-    _role_field("period", "period token_period"),
-    _role_field("policies", "policies token_policies"),
-    _role_field("secret-id-bound-cidrs"),
-    _role_field("secret-id-num-uses"),
-    _role_field("secret-id-ttl"),
-    _role_field("token-bound-cidrs"),
-    _role_field("token-max-ttl"),
-    _role_field("token-num-uses"),
-    _role_field("token-ttl"),
-    ApiRoute(f"{_AN_APPROLE}/custom-secret-id", update=_NEW_SECRET_ID | _SECRET_ID),
-    ApiRoute(f"{_AN_APPROLE}/local-secret-ids", read=NONE),
-    ApiRoute(f"{_AN_APPROLE}/role-id", read=NONE, update=Fields("role_id")),
-    ApiRoute(f"{_AN_APPROLE}/secret-id", update=_NEW_SECRET_ID, list=NONE),
-    ApiRoute(f"{_AN_APPROLE}/secret-id/destroy", update=_SECRET_ID, delete=_SECRET_ID),
-    ApiRoute(f"{_AN_APPROLE}/secret-id/lookup", update=_SECRET_ID),
-    ApiRoute(
-        f"{_AN_APPROLE}/secret-id-accessor/destroy", update=_SECRET_ID_ACCESSOR, delete=_SECRET_ID_ACCESSOR
-    ),
-    ApiRoute(f"{_AN_APPROLE}/secret-id-accessor/lookup", update=_SECRET_ID_ACCESSOR),
-    ApiRoute("auth/approle/tidy", update=NONE),
-    ApiRoute("auth/approle/tidy/secret-id", update=NONE),
+    # auth methods; several types may share their routes
+    *dict.fromkeys(route for method in METHODS.values() for route in method.routes),
 )
 # Names on these paths are stored in lower case and without white space around them.
-FOLDED: Final = ("sys/policies/acl/{name*}", "sys/policy/{name*}", _AN_APPROLE)
+FOLDED: Final = (
+    "sys/policies/acl/{name*}",
+    "sys/policy/{name*}",
+    *(path for method in METHODS.values() for path in method.folded),
+)
 
 
 def find(mount_type: str, below: str, operation: SecretsOperation) -> RouteMatch | None:

@@ -19,7 +19,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.features.secrets.core.schema import no_route
+from aspenfs.features.secrets.core.schema import Handler, no_route
 
 
 class RequestTarget:
@@ -40,10 +40,10 @@ class RequestTarget:
         self._path, self._engine = path, mounts.engine(self.mount) if found else None
         self._has_table = self.mount.type in routes.ROUTE_PREFIXES
         self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
-        self.is_open = self._needs_sudo = self.is_preflight = False
+        self.is_open = self.is_login = self._needs_sudo = self.is_preflight = False
         if self._match is not None:
             route = self._match.route
-            self.is_open, self._needs_sudo = route.is_open, route.sudo
+            self.is_open, self.is_login, self._needs_sudo = route.is_open, route.is_login, route.sudo
             self.is_preflight = route in routes.PREFLIGHT
         elif isinstance(self._engine, PkiEngine):
             self.is_open = self._engine.is_open(self._below, operation)
@@ -81,10 +81,10 @@ class RequestTarget:
         return self._engine is not None and not await self._engine.exists(self._below)
 
     async def handle(
-        self, operation: SecretsOperation, data: JSON, caller: CallerIdentity
+        self, operation: SecretsOperation, data: JSON, caller: CallerIdentity, handler: Handler | None = None
     ) -> SecretsResponse:
         """Passes a request that has passed the policy check to its engine. Raises NotFound for an unknown
-        path.
+        path. `handler` takes the engine's place for a route of the table.
         """
         request = SecretsRequest(operation, self._below, data, caller)
         if self._engine is None:
@@ -95,4 +95,4 @@ class RequestTarget:
             raise no_route(self._path)
         if self._match.route.path.endswith("-self") and data.get("token") == caller.shown:
             request = replace(request, data={**data, "token": None})  # Vault's command sends it
-        return await self._match.answer(request, self._engine.handle)
+        return await self._match.answer(request, handler or self._engine.handle)

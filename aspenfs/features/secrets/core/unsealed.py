@@ -10,8 +10,10 @@ from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.features.secrets.core.audit.records import PathHashes
-from aspenfs.features.secrets.core.auth.approle import AppRoles
 from aspenfs.features.secrets.core.auth.leases import LeaseHolder, SecretLeases
+from aspenfs.features.secrets.core.auth.logins import Logins
+from aspenfs.features.secrets.core.auth.method import Fetch, MethodContext, no_fetch
+from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.policy_store import PolicyStore
 from aspenfs.features.secrets.core.auth.token_rows import ROOT_PATH, Token
 from aspenfs.features.secrets.core.auth.tokens import Tokens
@@ -80,9 +82,10 @@ class UnsealedCore:
         work: Executor,
         realm: bytes,
         system_engine: SecretsEngine,
+        fetch: Fetch = no_fetch,
     ) -> None:
         self._store, self._seal, self._realm = store, seal, realm
-        self._clock, self._entropy, self._work = clock, entropy, work
+        self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
         system = self.storage_of(SYSTEM)
         self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX)
         self.path_hashes = PathHashes(system, entropy)
@@ -107,6 +110,7 @@ class UnsealedCore:
             KEYS.path: PlainKeys(store),
         }
         self.mounts = MountTable(system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, KEYS])
+        self.logins = Logins(self.mounts, self.tokens, clock)
 
     def storage(self, name: bytes) -> SealedStorage:
         return SealedStorage(self._store, self._seal, self._entropy, self._realm, name)
@@ -121,8 +125,13 @@ class UnsealedCore:
         storage = _MountStorage(self._store, self._seal, self._entropy, self._realm, mount, self.mounts)
         if mount.type == "pki":
             return PkiEngine(storage, self._clock, self._entropy, self._work, tuned)
-        if mount.type == "approle":
-            return AppRoles(storage, self._clock, self._entropy, tuned)
+        if mount.type in METHODS:
+            current = partial(self._current, mount)
+            return METHODS[mount.type].make(
+                MethodContext(
+                    storage, self._clock, self._entropy, current, self.mounts, self._work, self._fetch
+                )
+            )
         if mount.type == "transit":
             return TransitEngine(storage, self._clock, self._entropy, self._work)
         assert mount.type == "kv"
@@ -132,11 +141,12 @@ class UnsealedCore:
         """Returns the current limits of the mount with this storage id, or the defaults if it is gone."""
         return next((mount.tuning for mount in self.mounts.known if mount.storage == storage), Tuning())
 
-    async def _login_terms(self, token: Token) -> JSON:
-        _, engine, _ = await self.route(token.path)
-        if not isinstance(engine, AppRoles):
-            raise errors.InvalidArgument("the auth method of this token is gone: log in again")
-        return await engine.terms(token)
+    def _current(self, mount: EngineMount) -> EngineMount:
+        """Returns a mount as it is tuned and placed now, or as it was if it is gone."""
+        return next((known for known in self.mounts.known if known.storage == mount.storage), mount)
+
+    async def _login_terms(self, token: Token, caller: CallerIdentity) -> JSON:
+        return await self.logins.terms(token, caller)
 
     async def _end_tokens(self, accessors: Sequence[str]) -> None:
         await self.leases.end_of_tokens(accessors)
@@ -206,7 +216,7 @@ class UnsealedCore:
         """
         if await self.mounts.is_free(path):
             await self.leases.forget_below(path)
-            if kind == "approle":
+            if kind in METHODS:
                 await self.tokens.void_below(path)
 
     async def drop(self, mount: EngineMount) -> None:

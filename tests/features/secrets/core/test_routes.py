@@ -9,6 +9,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import routes, target
+from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.routes import ROUTES
@@ -50,7 +51,8 @@ def unsupported(fields):
 
 async def prepared():
     secrets = await Secrets().init()
-    await secrets("update", "sys/auth/approle", {"type": "approle"})
+    for kind in METHODS:
+        await secrets("update", f"sys/auth/{kind}", {"type": kind})
     await secrets("update", "auth/approle/role/r")
     await secrets("update", "auth/token/roles/r")
     return secrets

@@ -51,6 +51,7 @@ class AuditRecord(NamedTuple):
     token: str = ""
     remote: str = ""
     client: str = ""  # the name of a client mount
+    reason: str = ""  # why a login was refused
 
 
 class Audit(Protocol):

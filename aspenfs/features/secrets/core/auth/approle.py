@@ -11,12 +11,19 @@ import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth import addresses, names, role_fields
 from aspenfs.features.secrets.core.auth.digests import CredentialDigests
+from aspenfs.features.secrets.core.auth.method import (
+    TOKEN_FIELDS,
+    AuthMethodType,
+    Login,
+    LoginRefusal,
+    TokenParameters,
+)
 from aspenfs.features.secrets.core.auth.secret_ids import SecretId, SecretIds, new_id
 from aspenfs.features.secrets.core.auth.token_rows import Token
 from aspenfs.features.secrets.core.mounts import Tuning
@@ -28,7 +35,9 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
+from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.levels import FIRST
 from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
 
@@ -39,13 +48,57 @@ _OLDER: Final = {
     "bound_cidr_list": "secret_id_bound_cidrs",
     "enable_local_secret_ids": "local_secret_ids",
 }
-_TYPES: Final = ("default", "service", "batch", "default-service", "default-batch")
 _ENTITY: Final = "approle:"  # before the name of a role; no user can have a name with ':'
-_REFUSED: Final = "invalid role or secret ID"
+
+_APPROLE: Final = TOKEN_FIELDS | Fields(
+    "bind_secret_id bound_cidr_list enable_local_secret_ids local_secret_ids period policies role_id "
+    "secret_id_bound_cidrs secret_id_num_uses secret_id_ttl",
+    alias_metadata=None,
+)
+_NEW_SECRET_ID: Final = Fields("cidr_list metadata num_uses token_bound_cidrs ttl")
+_SECRET_ID: Final = Fields("secret_id")
+_SECRET_ID_ACCESSOR: Final = Fields("secret_id_accessor")
+_AN_APPROLE: Final = "auth/approle/role/{role_name}"
+
+
+def _role_field(path: str, names: str = "") -> ApiRoute:
+    """Returns the route that reads, writes and resets a single field of an AppRole."""
+    taken = Fields(names or path.replace("-", "_"))
+    return ApiRoute(f"{_AN_APPROLE}/{path}", read=NONE, update=taken, delete=NONE)
+
+
+_ROUTES: Final = (
+    ApiRoute("auth/approle/login", update=Fields("role_id secret_id"), is_login=True),
+    ApiRoute("auth/approle/role", list=NONE),
+    ApiRoute(_AN_APPROLE, read=NONE, create=_APPROLE, update=_APPROLE, delete=NONE),
+    _role_field("bind-secret-id"),
+    _role_field("bound-cidr-list", "bound_cidr_list secret_id_bound_cidrs"),
+    _role_field("period", "period token_period"),
+    _role_field("policies", "policies token_policies"),
+    _role_field("secret-id-bound-cidrs"),
+    _role_field("secret-id-num-uses"),
+    _role_field("secret-id-ttl"),
+    _role_field("token-bound-cidrs"),
+    _role_field("token-max-ttl"),
+    _role_field("token-num-uses"),
+    _role_field("token-ttl"),
+    ApiRoute(f"{_AN_APPROLE}/custom-secret-id", update=_NEW_SECRET_ID | _SECRET_ID),
+    ApiRoute(f"{_AN_APPROLE}/local-secret-ids", read=NONE),
+    ApiRoute(f"{_AN_APPROLE}/role-id", read=NONE, update=Fields("role_id")),
+    ApiRoute(f"{_AN_APPROLE}/secret-id", update=_NEW_SECRET_ID, list=NONE),
+    ApiRoute(f"{_AN_APPROLE}/secret-id/destroy", update=_SECRET_ID, delete=_SECRET_ID),
+    ApiRoute(f"{_AN_APPROLE}/secret-id/lookup", update=_SECRET_ID),
+    ApiRoute(
+        f"{_AN_APPROLE}/secret-id-accessor/destroy", update=_SECRET_ID_ACCESSOR, delete=_SECRET_ID_ACCESSOR
+    ),
+    ApiRoute(f"{_AN_APPROLE}/secret-id-accessor/lookup", update=_SECRET_ID_ACCESSOR),
+    ApiRoute("auth/approle/tidy", update=NONE),
+    ApiRoute("auth/approle/tidy/secret-id", update=NONE),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AppRole:
+class AppRole(TokenParameters):
     """A stored AppRole. The fields have Vault's names."""
 
     name: str
@@ -55,15 +108,6 @@ class AppRole:
     secret_id_num_uses: int = 0
     secret_id_ttl: int = 0
     local_secret_ids: bool = False
-    token_policies: Sequence[str] = ()
-    token_ttl: int = 0
-    token_max_ttl: int = 0
-    token_explicit_max_ttl: int = 0
-    token_period: int = 0
-    token_num_uses: int = 0
-    token_no_default_policy: bool = False
-    token_bound_cidrs: Sequence[str] = ()
-    token_type: str = "default"
 
 
 class AppRoles:
@@ -76,16 +120,13 @@ class AppRoles:
         self._digests = CredentialDigests(storage, entropy)
         self._secrets = SecretIds(storage, clock, entropy, self._digests, tuned)
 
-    async def terms(self, token: Token) -> JSON:
-        """Returns the token settings that the role of `token` grants now, for a renewal.
-
-        Raises InvalidArgument if the role has been deleted.
-        """
+    async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
+        """Returns the role of `token` as it is now. Raises InvalidArgument if it has been deleted."""
         name = token.entity.removeprefix(_ENTITY)
         role = await self._get(name)
         if role is None:
             raise errors.InvalidArgument(f'role "{name}" does not exist during renewal')
-        return _auth(role, SecretId(accessor=""), token.kind)
+        return role
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         operation, data = request.operation, request.data
@@ -93,8 +134,6 @@ class AppRoles:
         name, _, below = rest.partition("/")
         name = name.lower()
         match kind, operation:
-            case "login", SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                return await self._login(data, request.caller)
             case "tidy", _:
                 await self._secrets.tidy()
                 return SecretsResponse(status=202, warnings=["Tidy operation successfully finished."])
@@ -140,19 +179,9 @@ class AppRoles:
             raise errors.InvalidArgument("role_id: is empty; leave it out to get a random one")
         if role.local_secret_ids and not before.local_secret_ids:
             raise errors.InvalidArgument("local_secret_ids: is not supported by aspenfs; leave it out")
-        ttls = role.token_ttl, role.token_max_ttl
-        if role.token_ttl > role.token_max_ttl > 0 and ttls != (before.token_ttl, before.token_max_ttl):
-            raise errors.InvalidArgument("'token_ttl' cannot be greater than 'token_max_ttl'")
+        warnings = role.check(self._tuned(), before)
         if not role.bind_secret_id and not role.secret_id_bound_cidrs and not role.token_bound_cidrs:
             raise errors.InvalidArgument("at least one constraint should be enabled on the role")
-        if role.token_type not in _TYPES:
-            raise errors.InvalidArgument(f"token_type: {role.token_type!r} is not one of {', '.join(_TYPES)}")
-        if "batch" in role.token_type and (role.token_num_uses or role.token_period):
-            raise errors.InvalidArgument(
-                "token_type: batch tokens have neither token_num_uses nor token_period"
-            )
-        if "root" in role.token_policies:
-            raise errors.InvalidArgument("token_policies: auth methods cannot create root tokens")
         changes: dict[str, bytes | None] = {f"role/{role.name}": json.dumps(asdict(role)).encode()}
         expected = {f"role/{role.name}": revision}
         if former is None or former.role_id != role.role_id:
@@ -168,11 +197,7 @@ class AppRoles:
             if (await self._read(role.name))[1] != revision:
                 raise
             raise errors.InvalidArgument("role_id: another role has it already") from None
-        if role.token_max_ttl > self._tuned().max_s:
-            return SecretsResponse(
-                warnings=["token_max_ttl is greater than the mount's max_lease_ttl, which counts"]
-            )
-        return DONE
+        return SecretsResponse(warnings=warnings) if warnings else DONE
 
     async def _role(
         self, name: str, role: AppRole | None, revision: int, operation: SecretsOperation, data: JSON
@@ -204,7 +229,7 @@ class AppRoles:
     ) -> SecretsResponse:
         """Reads, writes or resets a single field of a role, for paths such as `role/NAME/token-ttl`."""
         field = _OLDER.get(name, name)
-        if field == "name" or field not in AppRole.__slots__:
+        if field == "name" or field not in asdict(role):
             raise errors.NotFound(f"no handler for this path: a role has no {name}")
         if operation is SecretsOperation.READ:
             return SecretsResponse(data=dict.fromkeys((name, field), getattr(role, field)))
@@ -218,19 +243,20 @@ class AppRoles:
             raise errors.InvalidArgument(f"missing {name}")
         return await self._put(role_fields.changed(role, given, _OLDER), role, revision)
 
-    async def _login(self, data: JSON, caller: CallerIdentity) -> SecretsResponse:
+    async def login(self, request: SecretsRequest) -> Login:
+        data, caller = request.data, request.caller
         role_id = fields.text(data, "role_id", "").strip()
         if not role_id:
             raise errors.InvalidArgument("missing role_id")
         entry = await self._storage.get(f"id/{await self._digests.of(role_id)}")
         role = await self._get(entry.value.decode()) if entry is not None else None
         if role is None or role.role_id != role_id:  # release 0.2.0 could leave the row of a former ID
-            raise errors.InvalidArgument(_REFUSED)
+            raise LoginRefusal("unknown role ID")
         if not addresses.allow(role.secret_id_bound_cidrs, caller.remote):
             raise errors.InvalidArgument(
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
             )
-        kind = _kind(role, self._tuned())
+        role.kind(self._tuned())  # its refusal must not cost a use of the secret ID
         secret = SecretId(accessor="")
         if role.bind_secret_id:
             shown = fields.text(data, "secret_id", "").strip()
@@ -238,9 +264,16 @@ class AppRoles:
                 raise errors.InvalidArgument("missing secret_id")
             used = await self._secrets.use(role.name, shown, caller.remote)
             if used is None:
-                raise errors.InvalidArgument(_REFUSED)
+                raise LoginRefusal("invalid secret ID")
             secret = used
-        return SecretsResponse(auth=_auth(role, secret, kind))
+        metadata = {**secret.metadata, "role_name": role.name}
+        return Login(
+            alias=role.role_id,
+            parameters=replace(role, token_bound_cidrs=secret.token_cidrs or role.token_bound_cidrs),
+            metadata=metadata,
+            alias_metadata=metadata,
+            entity=_ENTITY + role.name,
+        )
 
 
 _FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs")
@@ -263,30 +296,11 @@ def _limits(role: AppRole) -> SecretId:
     )
 
 
-def _kind(role: AppRole, tuning: Tuning) -> str:
-    """Returns "service" or "batch": the mount's type if it is fixed or the role has none, else the role's."""
-    follows_role = tuning.token_type.startswith("default-") and role.token_type != "default"
-    kind = (role.token_type if follows_role else tuning.token_type).removeprefix("default-")
-    if kind == "batch" and role.token_num_uses:
-        raise errors.InvalidArgument(
-            "this mount makes batch tokens, whose uses cannot be counted: remove the role's token_num_uses"
-        )
-    return kind
-
-
-def _auth(role: AppRole, secret: SecretId, kind: str) -> dict[str, Any]:
-    """Returns the description of a login's token, from which `Tokens.login` creates it."""
-    return {
-        "policies": role.token_policies,
-        "no_default_policy": role.token_no_default_policy,
-        "display_name": "approle",
-        "entity": _ENTITY + role.name,
-        "metadata": {**secret.metadata, "role_name": role.name},
-        "ttl": role.token_ttl,
-        "max_ttl": role.token_max_ttl,
-        "explicit_max_ttl": role.token_explicit_max_ttl,
-        "period": role.token_period,
-        "num_uses": role.token_num_uses,
-        "bound_cidrs": secret.token_cidrs or role.token_bound_cidrs,
-        "token_type": kind,
-    }
+METHOD: Final = AuthMethodType(
+    lambda context: AppRoles(context.storage, context.clock, context.entropy, context.tuned),
+    _ROUTES,
+    refusal="invalid role or secret ID",
+    folded=(_AN_APPROLE,),
+    level=FIRST,
+    checks_address=False,  # one program may log in for another
+)

@@ -37,6 +37,7 @@ TOKENS_KEPT: Final = 10_000  # parsed ones
 ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generate-root; no cutoff applies
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
+_NEWER: Final = ("login",)  # fields that release 0.2.0 cannot read, so a row has them only if they are set
 _SECRET_BYTES: Final = 24
 TOKEN_CHARACTERS: Final = len("hvs.") + _SECRET_BYTES * 4 // 3
 _ACCESSOR_BYTES: Final = 18
@@ -52,7 +53,7 @@ class Token:
 
     `uses` is the number of uses left; 0 means unlimited. `expires_ns` is 0 if it never expires. `max_ttl_s`
     limits renewals, counted from the creation; 0 means the system's limit. `parent` is the parent's ID, or ""
-    for an orphan.
+    for an orphan. `login` is what its auth method checks again at a renewal.
     """
 
     accessor: str
@@ -74,6 +75,7 @@ class Token:
     renewable: bool = False
     uses: int = 0
     cidrs: Sequence[str] = field(default_factory=tuple)
+    login: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,7 +358,9 @@ class TokenRows:
 
 
 def _packed(token: Token) -> bytes:
-    fields: dict[str, Any] = asdict(token)
+    fields: dict[str, Any] = {
+        name: value for name, value in asdict(token).items() if value or name not in _NEWER
+    }
     return json.dumps(fields).encode()
 
 

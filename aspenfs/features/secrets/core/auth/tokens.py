@@ -42,7 +42,7 @@ _PATHS: Final = (
 )  # fmt: skip
 Sudo = Callable[[CallerIdentity, str], Awaitable[bool]]
 Tuned = Callable[[str], Awaitable[Tuning | None]]
-LoginTerms = Callable[[Token], Awaitable[JSON]]
+LoginTerms = Callable[[Token, CallerIdentity], Awaitable[JSON]]
 
 
 class CreatedToken(NamedTuple):
@@ -58,7 +58,7 @@ async def untuned(path: str) -> Tuning:
     return Tuning()
 
 
-async def same_terms(token: Token) -> JSON:
+async def same_terms(token: Token, caller: CallerIdentity) -> JSON:
     """Returns the token's own limits: the `LoginTerms` callback when there are no auth methods."""
     return {"ttl": token.ttl_s, "max_ttl": token.max_ttl_s, "period": token.period_s}
 
@@ -175,6 +175,7 @@ class Tokens:
                 display_name=auth.get("display_name", ""),
                 entity=auth.get("entity", ""),
                 meta=dict(auth.get("metadata") or {}),
+                login=dict(auth.get("login") or {}),
                 ttl_s=auth.get("ttl", 0),
                 max_ttl_s=auth.get("max_ttl", 0),
                 explicit_max_ttl_s=auth.get("explicit_max_ttl", 0),
@@ -328,7 +329,9 @@ class Tokens:
             raise errors.NotFound(f"no handler for route {token.path!r}: its mount was removed just now")
         return tuning
 
-    async def _renewed(self, token: Token, increment_s: int) -> tuple[Token, Sequence[str]]:
+    async def _renewed(
+        self, token: Token, increment_s: int, caller: CallerIdentity
+    ) -> tuple[Token, Sequence[str]]:
         """Returns the token with a new expiry within the current limits of its role and mount, and any
         warnings.
         """
@@ -342,7 +345,7 @@ class Tokens:
                 )
             token, role_max_s = replace(token, period_s=role.token_period), role.token_explicit_max_ttl
         elif not token.path.startswith(f"{MOUNT}/"):
-            terms = await self._login_terms(token)
+            terms = await self._login_terms(token, caller)
             token = replace(token, period_s=terms["period"], max_ttl_s=terms["max_ttl"])
             ttl_s, role_max_s = terms["ttl"], terms.get("explicit_max_ttl", 0)
         return _with_expiry(token, increment_s or ttl_s, await self._tuning(token), role_max_s)
@@ -363,7 +366,7 @@ class Tokens:
             _need_service(found, "renewed")
             if not found.token.renewable or found.token.uses == SPENT:
                 raise errors.InvalidArgument("lease is not renewable")
-            renewed, warnings = await self._renewed(found.token, increment)
+            renewed, warnings = await self._renewed(found.token, increment, caller)
             try:
                 await self._rows.change(found, renewed)
             except errors.Conflict:

@@ -50,7 +50,13 @@ class _Path(ApiRoute):
         **verbs: PkiHandler | tuple[PkiHandler, Fields],
     ) -> None:
         pairs = {verb: one if isinstance(one, tuple) else (one, NONE) for verb, one in verbs.items()}
-        super().__init__(path, sudo=sudo, is_open=is_open, **{verb: pair[1] for verb, pair in pairs.items()})
+        super().__init__(
+            path,
+            sudo=sudo,
+            is_login=False,
+            is_open=is_open,
+            **{verb: pair[1] for verb, pair in pairs.items()},
+        )
         self.answers = {SecretsOperation(verb): pair[0] for verb, pair in pairs.items()}
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.mounts import EngineMount
 from aspenfs.features.secrets.core.request import (
@@ -20,11 +21,11 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
+from aspenfs.kv.levels import FIRST
 from aspenfs.kv.store import Store
 
 AUTH: Final = "auth/"
 _ENGINES: Final = ("kv", "pki", "transit")
-_AUTH_METHODS: Final = ("approle",)
 _TTLS: Final = ("default_lease_ttl", "max_lease_ttl")
 
 
@@ -79,7 +80,7 @@ async def _existing(opened: UnsealedCore, path: str) -> EngineMount:
 
 async def _new_mount(store: Store, path: str, data: JSON) -> EngineMount:
     kind, options = await mount_options.settle(store, fields.text(data, "type"), _options(data))
-    possible = _AUTH_METHODS if path.startswith(AUTH) else _ENGINES
+    possible = tuple(METHODS) if path.startswith(AUTH) else _ENGINES
     if kind not in possible:
         raise errors.InvalidArgument(
             f"plugin not found in the catalog: {kind[:40]}; possible at this path: {', '.join(possible)}"
@@ -87,6 +88,8 @@ async def _new_mount(store: Store, path: str, data: JSON) -> EngineMount:
     if options and kind != "kv":
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
     config = _config(_object(data, "config"))
+    if kind in METHODS and METHODS[kind].level > FIRST:
+        await store.require_level(METHODS[kind].level)
     return EngineMount(path, kind, "", fields.text(data, "description", ""), options, config)
 
 

@@ -116,13 +116,14 @@ class AuditTrail:
         return errors.Unavailable(f"{told}: {error.strerror}")
 
     def _fields(self, access: AuditRecord) -> str:
-        operation, path, result, version, revision, uid, gid, pid, token, remote, client = access
+        operation, path, result, version, revision, uid, gid, pid, token, remote, client, reason = access
         name = quoted(self._names.find(pid)) if pid else '""'
         return (
             f'"time":"{self._time()}","uid":{_number(uid)},"gid":{_number(gid)},"pid":{_number(pid or None)},'
             f'"command":{name},"token":{quoted(token)},"remote":{quoted(remote)},"operation":"{operation}",'
             f'"path":{quoted(path)},"version":{version or "null"},"result":"{result}","revision":{revision}'
             + (f',"client":{quoted(client)}' if client else "")
+            + (f',"reason":{quoted(reason)}' if reason else "")
             + (f',"left_out":{self._left_out}' if self._left_out else "")
         )
 

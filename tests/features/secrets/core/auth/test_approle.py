@@ -7,8 +7,15 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.approle import AppRoles
+from aspenfs.features.secrets.core.auth.logins import described
 from aspenfs.features.secrets.core.auth.tokens import Tokens
-from aspenfs.features.secrets.core.request import CallerIdentity, SecretsResponse
+from aspenfs.features.secrets.core.mounts import EngineMount
+from aspenfs.features.secrets.core.request import (
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
 from tests.features.secrets.core.auth.storages import Slow
 from tests.features.secrets.core.engines import Bench, ask, bench, run
 
@@ -29,7 +36,8 @@ class Subject(NamedTuple):
         caller = CallerIdentity(name="nobody", remote=remote)
         try:
             data = {"role_id": role_id, "secret_id": secret_id}
-            return (await ask(self.roles, "update", "login", data, caller)).auth
+            login = await self.roles.login(SecretsRequest(SecretsOperation.UPDATE, "login", data, caller))
+            return described(login, EngineMount("auth/approle", "approle", ""))
         except errors.InvalidArgument:
             return None
 

@@ -1,0 +1,11 @@
+"""The table of the auth methods that can be mounted, by type. `method.py` tells how to add one."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from aspenfs.features.secrets.core.auth import approle
+from aspenfs.features.secrets.core.auth.method import AuthMethodType
+
+METHODS: Final[Mapping[str, AuthMethodType]] = {
+    "approle": approle.METHOD,
+}
