@@ -71,3 +71,9 @@ def test_a_task_that_pauses_lets_virtual_time_pass() -> None:
 def test_the_sabotage_of_numbers_takes_none_of_a_living_grant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grants, "read", Mock(side_effect=[Mock(), None]))
     assert trio.run(first_free_number, Mock(_store=Mock(node_id=1))) == (1 << 32) + 1
+
+
+def test_a_node_that_has_crashed_ends_its_earlier_epoch_before_it_reads() -> None:
+    """With this seed a `nowsync` node is back and reads before its proposed append is committed."""
+    result = run(plan(30083, 10_000, 5, files=True, snapshots=True))
+    assert not result.failed, result.message

@@ -92,7 +92,7 @@ class Delegations:
         )
         self.on_loss: list[Callable[[EpochEnd], object]] = []
         self._positions: dict[int, int] = {}  # inode -> the last accepted transaction that relies on it
-        self._nowsync_grants: dict[int, Grant] = {}  # the grants of other `nowsync` nodes, by number
+        self._nowsync_grants: dict[int, Grant] = {}  # those of other writer epochs with `nowsync`, by number
         # Inodes under none of these grants; saves reading their ids.
         self._without_nowsync_holder: set[int] = set()
         self._is_observing = False  # a node alone does not pay for an observer
@@ -159,7 +159,8 @@ class Delegations:
         if self.has_nowsync_peers():
             self._observe()
             for grant in {grant.holder: grant for grant in self._nowsync_grants.values()}.values():
-                await self.recalls.request(COMMIT, grant, ())
+                if grant.holder != self._store.node_id:
+                    await self.recalls.request(COMMIT, grant, ())
             await self._store.barrier()
 
     def _nowsync_holders(self, inodes: Iterable[int]) -> dict[Grant, list[int]]:
@@ -455,10 +456,10 @@ class Delegations:
             self.policy.note_contended(changed)
 
     def _on_grant(self, grant: Grant) -> None:
-        if grant.holder != self._store.node_id:
+        if not self.own.is_own(grant):  # a group of this node's earlier epoch may still be committed too
             if grant.nowsync:
                 self._nowsync_grants[grant.number] = grant
-        elif grant.is_recalled and self.own.is_own(grant):
+        elif grant.is_recalled:
             self.policy.pause()
             self.own.close(grant.number)
             self.holder.spawn(self.end_closed)
