@@ -35,6 +35,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.features.secrets.core.system.status import NodeDescription
     from aspenfs.features.secrets.service.audit.trail import DIRECTORY, AuditTrail
     from aspenfs.features.secrets.service.keyholder.client import KeyProcess
+    from aspenfs.features.secrets.service.login_work import LoginWork
     from aspenfs.features.secrets.tree.kv import KvSecretsView
     from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
     from aspenfs.features.secrets.tree.pki import PkiView
@@ -66,6 +67,7 @@ def _make(resources: Resources) -> SecretsTree:
         trail,
         node,
         resources.mount.table("secrets"),
+        login_work=LoginWork(),
     )
     if core.seal.was_open:
         core.seal.begin_takeover(trio.Event())

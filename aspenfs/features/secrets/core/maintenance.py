@@ -8,6 +8,7 @@ runs in each period.
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.auth import lockout
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END, SealedStorage, split_row_key, term_of
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
@@ -30,6 +31,8 @@ class SecretsMaintenance:
         if not core.seal.is_open:
             return False
         await core.seal.sets.catch_up()
+        for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
+            await lockouts.save()
         row, now_ns = core.store.get(TURN), core.clock.time_ns()
         began_ns = int.from_bytes(row.value, "big") if row is not None else 0
         if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:

@@ -35,6 +35,7 @@ class Tuning(NamedTuple):
     default_s: int = LEASE_TTL_S
     bound_s: int = 0
     token_type: str = TOKEN_TYPES[0]
+    lockout: Mapping[str, Any] | None = None  # see `auth/lockout.py`
 
     @property
     def max_s(self) -> int:
@@ -70,6 +71,7 @@ class EngineMount:
             self.config.get("default_lease_ttl") or LEASE_TTL_S,
             self.config.get("max_lease_ttl") or 0,
             self.config.get("token_type") or TOKEN_TYPES[0],
+            self.config.get("user_lockout_config"),
         )
 
 

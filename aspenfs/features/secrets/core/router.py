@@ -72,7 +72,9 @@ class SecretsCore:
         node: NodeDescription = ALONE,
         inherited: dict[str, Any] | None = None,
         fetch: Fetch = no_fetch,
+        login_work: Executor = run_inline,
     ) -> None:
+        self._login_work = login_work
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
         self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
         self.seal = Seal(store, keys, clock, entropy, inherited)
@@ -88,7 +90,15 @@ class SecretsCore:
         realm = self.seal.needed().realm
         if self._opened is None or self._opened[0] != realm:
             opened = UnsealedCore(
-                self.store, self.seal, self.clock, self.entropy, self.work, realm, self._system(), self._fetch
+                self.store,
+                self.seal,
+                self.clock,
+                self.entropy,
+                self.work,
+                realm,
+                self._system(),
+                self._fetch,
+                self._login_work,
             )
             self._opened = realm, opened
         return self._opened[1]

@@ -52,7 +52,9 @@ _MOUNT_CONFIG: Final = Fields(
     plugin_name="",
     plugin_version="",
     trim_request_trailing_slashes=False,
-    user_lockout_config=None,
+    user_lockout_config=Fields(
+        "lockout_counter_reset_duration lockout_disable lockout_duration lockout_threshold"
+    ),
 )
 _MOUNT_OPTIONS: Final = Fields("version", leased_passthrough=False)
 _TUNE: Final = _MOUNT_CONFIG | Fields("description", options=_MOUNT_OPTIONS)
@@ -146,6 +148,9 @@ ROUTES: Final = RouteTable(
     ApiRoute("sys/mounts/{path*}", read=NONE, update=_MOUNT, delete=NONE),
     ApiRoute("sys/remount", update=Fields("from to"), sudo=True),
     ApiRoute("sys/remount/status/{migration_id}", read=NONE),
+    # lockouts
+    ApiRoute("sys/locked-users", read=Fields("mount_accessor")),
+    ApiRoute("sys/locked-users/{mount_accessor}/unlock/{alias_identifier*}", update=NONE),
     # policies
     ApiRoute("sys/capabilities", update=_PATHS | _TOKEN),
     ApiRoute("sys/capabilities-accessor", update=_PATHS | Fields("accessor")),

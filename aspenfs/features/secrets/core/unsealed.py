@@ -19,7 +19,7 @@ from aspenfs.features.secrets.core.auth.token_rows import ROOT_PATH, Token
 from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.auth.users import UnixUsers
 from aspenfs.features.secrets.core.auth.wrapping import Wrapping
-from aspenfs.features.secrets.core.executor import Executor
+from aspenfs.features.secrets.core.executor import Executor, run_inline
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable, Tuning
 from aspenfs.features.secrets.core.pki import PkiEngine
@@ -83,7 +83,9 @@ class UnsealedCore:
         realm: bytes,
         system_engine: SecretsEngine,
         fetch: Fetch = no_fetch,
+        login_work: Executor = run_inline,
     ) -> None:
+        self._login_work = login_work
         self._store, self._seal, self._realm = store, seal, realm
         self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
         system = self.storage_of(SYSTEM)
@@ -129,7 +131,14 @@ class UnsealedCore:
             current = partial(self._current, mount)
             return METHODS[mount.type].make(
                 MethodContext(
-                    storage, self._clock, self._entropy, current, self.mounts, self._work, self._fetch
+                    storage,
+                    self._clock,
+                    self._entropy,
+                    current,
+                    self.mounts,
+                    self._work,
+                    self._fetch,
+                    self._login_work,
                 )
             )
         if mount.type == "transit":

@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth import addresses, names, role_fields
 from aspenfs.features.secrets.core.auth.digests import CredentialDigests
+from aspenfs.features.secrets.core.auth.lockout import Lockouts
 from aspenfs.features.secrets.core.auth.method import (
     TOKEN_FIELDS,
     AuthMethodType,
@@ -119,6 +120,7 @@ class AppRoles:
         self._storage, self._entropy, self._tuned = storage, entropy, tuned
         self._digests = CredentialDigests(storage, entropy)
         self._secrets = SecretIds(storage, clock, entropy, self._digests, tuned)
+        self.lockouts = Lockouts("approle", storage, clock, entropy, tuned)
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
         """Returns the role of `token` as it is now. Raises InvalidArgument if it has been deleted."""
@@ -159,6 +161,7 @@ class AppRoles:
 
     async def tidy(self, now_ns: int) -> None:
         await self._secrets.tidy()
+        await self.lockouts.tidy()
 
     async def _get(self, name: str) -> AppRole | None:
         return (await self._read(name))[0]
@@ -252,6 +255,8 @@ class AppRoles:
         role = await self._get(entry.value.decode()) if entry is not None else None
         if role is None or role.role_id != role_id:  # release 0.2.0 could leave the row of a former ID
             raise LoginRefusal("unknown role ID")
+        if await self.lockouts.is_locked(role_id):  # before a use of the secret ID is spent
+            raise LoginRefusal("locked out")
         if not addresses.allow(role.secret_id_bound_cidrs, caller.remote):
             raise errors.InvalidArgument(
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
@@ -263,6 +268,7 @@ class AppRoles:
             if not shown:
                 raise errors.InvalidArgument("missing secret_id")
             used = await self._secrets.use(role.name, shown, caller.remote)
+            await self.lockouts.admits(role_id, used is not None)
             if used is None:
                 raise LoginRefusal("invalid secret ID")
             secret = used

@@ -164,7 +164,8 @@ class MethodContext(NamedTuple):
     """What the engine of an auth method is made of.
 
     `mount` returns its mount as it is tuned now. `mounts` leads to the other engines, such as a PKI. `work`
-    runs a slow computation in a thread.
+    runs a slow computation in a thread. `login_work` does that for a caller who has proved nothing yet, and
+    raises Overloaded if too many wait.
     """
 
     storage: EngineStorage
@@ -174,6 +175,7 @@ class MethodContext(NamedTuple):
     mounts: MountTable
     work: Executor = run_inline
     fetch: Fetch = no_fetch
+    login_work: Executor = run_inline
 
     def tuned(self) -> Tuning:
         return self.mount().tuning

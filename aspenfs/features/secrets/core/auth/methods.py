@@ -3,9 +3,10 @@
 from collections.abc import Mapping
 from typing import Final
 
-from aspenfs.features.secrets.core.auth import approle
+from aspenfs.features.secrets.core.auth import approle, userpass
 from aspenfs.features.secrets.core.auth.method import AuthMethodType
 
 METHODS: Final[Mapping[str, AuthMethodType]] = {
     "approle": approle.METHOD,
+    "userpass": userpass.METHOD,
 }

@@ -11,6 +11,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields, routes
 from aspenfs.features.secrets.core.audit.records import Audit
+from aspenfs.features.secrets.core.auth import lockout
 from aspenfs.features.secrets.core.request import (
     DONE,
     JSON,
@@ -146,19 +147,23 @@ class SystemEngine:
             case "mounts/{path*}":
                 return await mount_requests.handle_mount(self._store, opened, request, "", name)
             case "mounts/{path*}/tune":
-                return await mount_requests.handle_tune(opened, request, name)
+                return await mount_requests.handle_tune(self._store, opened, request, name)
             case "auth":
                 return SecretsResponse(data=await mount_requests.list_mounts(opened, AUTH))
             case "auth/{path*}":
                 return await mount_requests.handle_mount(self._store, opened, request, AUTH, name)
             case "auth/{path*}/tune":
-                return await mount_requests.handle_tune(opened, request, AUTH + name)
+                return await mount_requests.handle_tune(self._store, opened, request, AUTH + name)
             case "remount":
                 return await mount_requests.remount(opened, data)
             case "remount/status/{migration_id}":
                 return await mount_requests.remount_status(opened, name)
             case "internal/ui/mounts" | "internal/ui/mounts/{path*}":
                 return await mount_requests.preflight(opened, request.caller, name)
+            case "locked-users":
+                return await lockout.list_locked(opened.mounts, data)
+            case "locked-users/{mount_accessor}/unlock/{alias_identifier*}":
+                return await lockout.unlock(opened.mounts, **found.parameters)
             case "policies/acl" | "policy":
                 names = opened.policies.names()
                 return SecretsResponse(data={"keys": names, "policies": names})

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.auth import lockout
 from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.mounts import EngineMount
@@ -21,7 +22,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.levels import FIRST
+from aspenfs.kv.levels import FIRST, LOGINS
 from aspenfs.kv.store import Store
 
 AUTH: Final = "auth/"
@@ -58,13 +59,16 @@ async def handle_mount(
     return DONE
 
 
-async def handle_tune(opened: UnsealedCore, request: SecretsRequest, path: str) -> SecretsResponse:
+async def handle_tune(
+    store: Store, opened: UnsealedCore, request: SecretsRequest, path: str
+) -> SecretsResponse:
     mount, data = await _existing(opened, path), request.data
     if request.operation is SecretsOperation.READ:
         shown = _show(mount)
         options = {"options": shown["options"]} if shown["options"] else {}
-        return SecretsResponse(data={**shown["config"], "description": mount.description, **options})
-    config = _config(data)
+        locks = shown["config"].pop(lockout.SETTING, {})
+        return SecretsResponse(data={**shown["config"], **locks, "description": mount.description, **options})
+    config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
     tuned = mount_options.tuned(mount, given) if (given := _options(data)) else None
     description = fields.text(data, "description") if data.get("description") is not None else None
     await opened.mounts.tune(path, config, description, tuned)
@@ -87,7 +91,8 @@ async def _new_mount(store: Store, path: str, data: JSON) -> EngineMount:
         )
     if options and kind != "kv":
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
-    config = _config(_object(data, "config"))
+    given = _object(data, "config")
+    config = {**_config(given), **await _lockout(store, kind, {}, given)}
     if kind in METHODS and METHODS[kind].level > FIRST:
         await store.require_level(METHODS[kind].level)
     return EngineMount(path, kind, "", fields.text(data, "description", ""), options, config)
@@ -117,6 +122,16 @@ def _config(data: JSON) -> JSON:
     if token_type := fields.text(data, "token_type", ""):
         given["token_type"] = "" if token_type == "default" else token_type
     return given
+
+
+async def _lockout(store: Store, kind: str, former: JSON, data: JSON) -> JSON:
+    """Returns the mount setting for the lockout if a request changes it, else nothing."""
+    given = _object(data, lockout.SETTING)
+    if all(value in (None, "") for value in given.values()):
+        return {}
+    settings = lockout.changed_settings(kind, former, given)
+    await store.require_level(LOGINS)
+    return {lockout.SETTING: settings}
 
 
 async def remount(opened: UnsealedCore, data: JSON) -> SecretsResponse:
@@ -174,6 +189,7 @@ async def preflight(opened: UnsealedCore, caller: CallerIdentity, path: str) -> 
 def _show(mount: EngineMount) -> dict[str, Any]:
     """Formats a mount as Vault lists it, but with the TTL limits that are in effect."""
     tuning = mount.tuning
+    locks = {f"user_{name}": value for name, value in (tuning.lockout or {}).items()}
     return {
         "type": mount.type,
         "description": mount.description,
@@ -188,5 +204,6 @@ def _show(mount: EngineMount) -> dict[str, Any]:
             "max_lease_ttl": tuning.max_s,
             "force_no_cache": False,
             **({"token_type": tuning.token_type} if mount.path.startswith(AUTH) else {}),
+            **({lockout.SETTING: locks} if locks else {}),
         },
     }
