@@ -13,6 +13,7 @@ from pathlib import Path
 from aspenfs import errors
 
 STATE_DIR_VARIABLE = "ASPEN_STATE_DIR"
+ADDRESS_VARIABLE = "ASPEN_ADDRESS"  # chooses one of the logins of `aspen login`
 ROOT_STATE_DIR = Path("/var/lib/aspenfs")
 ROOT_RUNTIME_DIR = Path("/run/aspenfs")
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of unix(7), less its final NUL
@@ -114,6 +115,15 @@ def credentials_directory(environ: Mapping[str, str], uid: int) -> Path:
     """Returns where `aspen attach` saves the credentials of a user's clients."""
     if uid == 0:
         return Path("/etc/aspenfs")
+    return _configuration(environ)
+
+
+def logins_file(environ: Mapping[str, str]) -> Path:
+    """Returns where `aspen login` keeps a user's tokens."""
+    return _configuration(environ) / "logins.json"
+
+
+def _configuration(environ: Mapping[str, str]) -> Path:
     return Path(environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")) / "aspenfs"
 
 

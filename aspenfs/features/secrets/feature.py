@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aspenfs.features.secrets.tree.tree import SecretsTree
 
 LOOK_S: Final = 10  # between two looks whether anything is due
+_LOGIN: Final = "aspenfs.features.secrets.cli.login"
 
 
 def _make(resources: Resources) -> SecretsTree:
@@ -202,6 +203,9 @@ FEATURE: Final = Feature(
             "Secrets: init, unseal, get, put, status.",
         ),
         "audit": ("aspenfs.features.secrets.cli.audit", "audit", "Who has read and written secrets here."),
+        "login": (_LOGIN, "login", "Get a token from a cluster, for secrets and git."),
+        "logout": (_LOGIN, "logout", "Revoke the token of a login."),
+        "git-credential": (_LOGIN, "git_credential", "What git runs to get the token of a login."),
     },
     control=_control,
     startup=_startup,

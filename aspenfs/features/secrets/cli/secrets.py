@@ -12,11 +12,14 @@ from io import UnsupportedOperation
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from aspenfs import errors
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.host.paths import ADDRESS_VARIABLE, logins_file
 
+_OF_THIS_HOST: Final = ("init", "unseal", "seal", "rekey", "status", "guard")
 _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.kv",
     "aspenfs.features.secrets.cli.api",
@@ -64,6 +67,7 @@ Try:
   aspen secrets get secret/app/db
   cat /mnt/aspen/secrets/secret/app/db      the same, as a file
   aspen secrets allow www-data secret/app/  for root alone it was until now
+  aspen login aspen.example.org:8200        on a host without a daemon, before get or put
 
 {EXIT_CODES_HELP}""",
 )
@@ -79,15 +83,14 @@ def ask(
     *,
     missing: str = "",
 ) -> Mapping[str, Any]:
-    """Sends a request to the daemon, prints its warnings and returns the `SecretsResponse` as a dict.
+    """Sends a request to the daemon or by the user's login, prints its warnings and returns the
+    `SecretsResponse` as a dict.
 
     Raises Failure for an error. `missing` is the message to use if `path` does not exist.
     """
-    with failures(), settings.client() as client:
+    with failures():
         try:
-            response: Mapping[str, Any] = client.call(
-                "secrets.request", operation=operation, path=path, data=dict(data or {})
-            ).result
+            response = _send(settings, operation, path, dict(data or {}))
         except errors.NotFound as error:  # mostly without a text, like Vault's 404
             raise errors.NotFound(missing or str(error) or f"there is nothing at {path}") from None
     if response["errors"]:
@@ -95,6 +98,43 @@ def ask(
     for warning in response["warnings"]:
         click.echo(f"aspen: {warning}", err=True)
     return response
+
+
+def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, Any]) -> Mapping[str, Any]:
+    if _may_use_login(settings):
+        from aspenfs.features.secrets.cli import remote, saved_logins
+
+        if (known := saved_logins.load().at()) is not None:
+            try:
+                known = remote.renewed(known, settings.timeout_s)
+                return remote.send(known, settings.timeout_s, operation, path, data)
+            except Failure as failure:
+                if failure.name == errors.NotFound.__name__:
+                    raise errors.NotFound(failure.message) from None
+                raise
+    with settings.client() as client:
+        response: Mapping[str, Any] = client.call(
+            "secrets.request", operation=operation, path=path, data=data
+        ).result
+    return response
+
+
+def _may_use_login(settings: GlobalOptions) -> bool:
+    """Whether the running command goes to the address of a login. It never does so in place of a node of the
+    user's that is merely stopped, since the login may be at another cluster.
+    """
+    context = click.get_current_context(silent=True)
+    if context is None or context.command_path.split()[1:2] != ["secrets"]:
+        return False
+    is_named = context.find_root().get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
+    if is_named or context.command_path.split()[2] in _OF_THIS_HOST:
+        return False
+    if os.environ.get(ADDRESS_VARIABLE):
+        return True
+    if not os.path.exists(logins_file(os.environ)):
+        return False
+    directory = settings.directory
+    return not any(os.access(path, os.W_OK) for path in (directory.control_socket, directory.lock))
 
 
 @secrets.command("init")

@@ -1,0 +1,85 @@
+"""The options that `aspen login` and `aspen attach` share: where to log in, and the source of the proof."""
+
+import os
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
+
+import click
+
+from aspenfs.host.proof import PROOF_BYTES_MAX, ProofSource
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_FILE = click.Path(exists=True, dir_okay=False)
+_PROOFS = {"userpass": "password", "jwt": "JWT", "approle": "secret ID", "token": "token"}
+_OPTIONS = (
+    click.option(
+        "--path", metavar="NAME", help="Where the method is enabled below auth/. Default: its name."
+    ),
+    click.option("--role", metavar="NAME", help="The role; for approle, its role ID."),
+    click.option("--proof-file", metavar="FILE", help="Read the JWT or other proof from FILE."),
+    click.option("--proof-env", metavar="NAME", help="Read it from this variable."),
+    click.option("--proof-command", metavar="COMMAND", help="Read it from the output of a shell command."),
+    click.option("--client-cert", type=_FILE, help="For cert: the certificate and its chain, as PEM."),
+    click.option("--client-key", type=_FILE, help="Its key. Default: in the certificate's file."),
+)
+
+
+def login_options(command: F) -> F:
+    """Adds the options whose values make a `LoginOptions`."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+class LoginOptions(NamedTuple):
+    path: str | None
+    role: str | None
+    proof_file: str | None
+    proof_env: str | None
+    proof_command: str | None
+    client_cert: str | None
+    client_key: str | None
+
+    def check(self, method: str) -> None:
+        """Raises UsageError unless the options suit the method."""
+        count = sum(one is not None for one in (self.proof_file, self.proof_env, self.proof_command))
+        if count > (method in _PROOFS):
+            takes = "one" if method in _PROOFS else "none"
+            raise click.UsageError(f"{method} takes {takes} of --proof-file, --proof-env and --proof-command")
+        if (method == "cert") != bool(self.client_cert) or (self.client_key and not self.client_cert):
+            raise click.UsageError("--method cert and --client-cert need each other")
+        if method == "approle" and not self.role:
+            raise click.UsageError("approle needs its role ID: --role ID")
+        if (method in ("userpass", "token") and self.role) or (method == "token" and self.path):
+            raise click.UsageError(f"{method} has no {'--role' if self.role else '--path'}")
+        if self.proof_env is not None and not (
+            self.proof_env.isidentifier() and self.proof_env in os.environ
+        ):
+            raise click.UsageError("--proof-env takes the name of an exported variable, without $")
+
+    def mount(self, method: str) -> str:
+        return (self.path or method).strip("/").removeprefix("auth/")
+
+    def certificate_files(self) -> tuple[str, ...]:
+        """Returns the absolute paths of the certificate and of its key, or nothing."""
+        if not self.client_cert:
+            return ()
+        return os.path.abspath(self.client_cert), os.path.abspath(self.client_key or self.client_cert)
+
+    def source(self, method: str, prompt: str = "") -> ProofSource | None:
+        """Returns the source of the method's proof, if it has one. Without an option it asks for the proof,
+        or reads standard input.
+        """
+        if method not in _PROOFS:
+            return None
+        if self.proof_file is not None:
+            return ProofSource("file", os.path.abspath(self.proof_file))
+        if self.proof_env is not None:
+            return ProofSource("env", self.proof_env)
+        if self.proof_command is not None:
+            return ProofSource("command", self.proof_command)
+        if sys.stdin.isatty():
+            return ProofSource("text", click.prompt(prompt or _PROOFS[method], hide_input=True, err=True))
+        return ProofSource("text", os.fsdecode(sys.stdin.buffer.read(PROOF_BYTES_MAX + 1)))

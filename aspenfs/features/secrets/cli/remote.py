@@ -1,0 +1,141 @@
+"""Sends requests to Vault's API of a cluster, with the token of `aspen login`, and renews that token.
+
+It follows no redirection and uses no proxy, so the token reaches only the address that it is for.
+"""
+
+import http.client
+import ipaddress
+import json
+import ssl
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from typing import Any, Final
+from urllib.parse import quote, urlencode, urlsplit
+
+from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes
+from aspenfs.features.secrets.cli import saved_logins
+from aspenfs.features.secrets.cli.saved_logins import SavedLogin
+
+ENDED: Final = "LoginEnded"  # the name of the failure
+_METHODS: Final = {"read": "GET", "list": "LIST", "update": "POST", "delete": "DELETE"}
+_NAMES: Final = {400: "InvalidArgument", 403: "AccessDenied", 404: "NotFound", 405: "NotSupported",
+                 409: "Conflict", 413: "TooLarge", 429: "Overloaded", 503: "Sealed"}  # fmt: skip
+_RENEWED_AFTER: Final = 0.1  # of its TTL; so a token ends about a TTL after its last use
+_UNKNOWN_TOKEN: Final = "the token is unknown, expired or revoked"
+
+
+def ended(login: SavedLogin) -> Failure:
+    cause = f"your login at {login.address} has ended"
+    return Failure(
+        cause if login.token else f"you are not logged in at {login.address}",
+        advice=f"run `aspen login {login.address}`",
+        name=ENDED,
+    )
+
+
+def send(
+    login: SavedLogin, timeout_s: float, operation: str, path: str, data: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Sends one request, and returns the fields of its `SecretsResponse`. Raises Failure."""
+    target, body = f"/v1/{quote(path.strip('/'))}", None
+    if operation == "update":
+        body = json.dumps(data or {}).encode()
+    elif data:
+        target += f"?{urlencode(data, doseq=True)}"
+    headers = {"Content-Type": "application/json"} | ({"X-Vault-Token": login.token} if login.token else {})
+    try:
+        with closing(_connection(login, timeout_s)) as connection:
+            connection.request(_METHODS[operation], target, body, headers)
+            answer = connection.getresponse()
+            content = answer.read()
+    except ssl.SSLCertVerificationError as error:
+        raise Failure(
+            f"{login.address}: its certificate is not trusted: {error.verify_message}",
+            advice="name the host as the certificate does, and its CA with `aspen login --ca-cert FILE`",
+            exit_code=EXIT_UNREACHABLE,
+            name="Unreachable",
+        ) from None
+    except (OSError, UnicodeError, http.client.HTTPException) as error:
+        cause = _printable(getattr(error, "strerror", None) or error)
+        raise Failure(f"{login.address}: {cause}", exit_code=EXIT_UNREACHABLE, name="Unreachable") from None
+    return _response(login, answer, content)
+
+
+def _connection(login: SavedLogin, timeout_s: float) -> http.client.HTTPConnection:
+    url = urlsplit(login.address)
+    if url.scheme == "http":
+        if not _is_loopback(url.hostname or ""):
+            raise Failure(f"{login.address}: the network would see the token", advice="use https://")
+        return http.client.HTTPConnection(url.netloc, timeout=timeout_s)
+    try:
+        context = ssl.create_default_context(cafile=login.ca_cert)
+        if login.certificate:
+            context.load_cert_chain(login.certificate[0], login.certificate[1])
+    except OSError as error:
+        files = ", ".join(dict.fromkeys(filter(None, [login.ca_cert, *login.certificate])))
+        raise Failure(f"{files}: cannot be used for TLS: {error.strerror}") from None
+    return http.client.HTTPSConnection(url.netloc, timeout=timeout_s, context=context)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _response(login: SavedLogin, answer: http.client.HTTPResponse, content: bytes) -> dict[str, Any]:
+    found: dict[str, Any] = {"data": None, "auth": None, "body": None, "errors": [], "warnings": []}
+    value = None
+    if answer.headers.get_content_type() == "application/json":
+        with suppress(ValueError, RecursionError):
+            value = json.loads(content)
+    if not isinstance(value, dict):
+        if not 200 <= answer.status < 300:
+            raise Failure(f"{login.address} answers with status {answer.status}, and not as Vault's API does")
+        return found | {"body": content or None}
+    if "request_id" in value:  # also with status 404, for a deleted version
+        warnings = list(map(_printable, value.get("warnings") or ()))
+        return found | {"data": value.get("data"), "auth": value.get("auth"), "warnings": warnings}
+    if "errors" not in value:  # some answers of sys/ have no envelope
+        return found | {"data": value}
+    text = "; ".join(map(_printable, value["errors"] or ()))
+    if answer.status == 403 and login.token and _UNKNOWN_TOKEN in text:
+        raise ended(login)
+    raise Failure(text, name=_NAMES.get(answer.status, "Refused"))
+
+
+def _printable(text: object) -> str:
+    return escape_bytes(str(text).encode("utf-8", "backslashreplace"))
+
+
+def with_token(login: SavedLogin, token: str, ttl_s: int, *, renews: bool) -> SavedLogin:
+    """Returns the login with a token that has `ttl_s` left, or no end if that is 0."""
+    now_s = time.time()
+    return login._replace(
+        token=token,
+        renews_at_s=now_s + _RENEWED_AFTER * ttl_s if renews and ttl_s else 0,
+        ends_at_s=now_s + ttl_s if ttl_s else 0,
+    )
+
+
+def renewed(login: SavedLogin, timeout_s: float) -> SavedLogin:
+    """Renews a token that is about to be used, if that is due. Raises Failure if it has ended, or the address
+    does not answer.
+    """
+    if not login.token:
+        raise ended(login)
+    if not login.renews_at_s or time.time() < login.renews_at_s:
+        return login
+    try:
+        auth = send(login, timeout_s, "update", "auth/token/renew-self")["auth"]
+        changed = with_token(login, login.token, auth["lease_duration"], renews=auth["renewable"])
+    except Failure as failure:
+        if failure.name in (ENDED, "Unreachable"):
+            raise
+        left_s = login.ends_at_s - time.time()  # it may be used until it ends
+        changed = login._replace(renews_at_s=time.time() + _RENEWED_AFTER * left_s)
+    with suppress(OSError):  # a home that is read-only costs only more renewals
+        saved_logins.replace(login, changed)
+    return changed
