@@ -5,8 +5,9 @@ import os
 import shlex
 import sys
 import time
+import zlib
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import trio
@@ -14,12 +15,14 @@ import trio
 from aspenfs import errors
 from aspenfs.cli import mount
 from aspenfs.console.client import ControlClient
+from aspenfs.console.login_options import LoginOptions, login_options
 from aspenfs.console.options import json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
 from aspenfs.daemon.state_lock import is_serving
 from aspenfs.features.exports.core import credentials
-from aspenfs.features.exports.core.credentials import ClientCredentials
+from aspenfs.features.exports.core.credentials import ClientCredentials, ClientLogin
+from aspenfs.features.exports.core.protocol import METHODS
 from aspenfs.features.exports.service import credentials_file, dial
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, credentials_directory
@@ -38,9 +41,11 @@ def _directory(ctx: click.Context, param: click.Parameter, text: str) -> str:
 Examples:
   echo aspenclient1-… | aspen attach /mnt/builds     the line that `aspen export create` prints
   aspen attach ~/builds --subtree /files/builds < credentials.txt
+  aspen attach ~/builds --line aspenclient1-… --method jwt --role ci --proof-env ID_TOKEN
 
 \b
 `echo` is built into the shell, so other users see the token in no command line.
+A client that logs in reads its proof anew for each login, except from standard input.
 umount DIR, or fusermount3 -u DIR for a user, ends the mount.
 With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
 
@@ -58,14 +63,24 @@ With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
 @click.option(
     "-o", "option_lists", metavar="OPTIONS", multiple=True, help="Mount options, such as ro or uid=."
 )
+@click.option("--line", metavar="LINE", help="The public line that `aspen export line` prints.")
+@click.option("--method", type=click.Choice(METHODS), help="How to log in with a public line.")
+@login_options
 @json_option
 def attach(
-    directory: str, subtree: str, file: Path | None, option_lists: tuple[str, ...], as_json: bool
+    directory: str,
+    subtree: str,
+    file: Path | None,
+    option_lists: tuple[str, ...],
+    line: str | None,
+    method: str | None,
+    as_json: bool,
+    **login: Any,
 ) -> None:
-    """Mount an export at DIR as a client, with the credentials on standard input."""
+    """Mount an export at DIR as a client, with the credentials on standard input or by a login."""
     with failures():
-        given = credentials.decode(_read_input())
-        path = (file or _default_file(given)).absolute()
+        given = _given(line, method, LoginOptions(**login))
+        path = (file or _default_file(given, directory)).absolute()
         spec = given.cluster + ("" if subtree == "/" else f":/{subtree.lstrip('/')}")
         words = [join_options([f"client={path}"]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
@@ -84,12 +99,34 @@ def attach(
         )
         return
     click.echo(f"the export {given.export} of {given.cluster} is mounted at {options.mountpoint}")
-    click.echo(f"  this host is the client {given.client}; its credentials are in {path}")
+    if given.login is not None:
+        click.echo(f"  this host logs in at {given.login}; its settings are in {path}")
+    else:
+        click.echo(f"  this host is the client {given.client}; its credentials are in {path}")
     if os.geteuid() == 0:
         click.echo(f"  for /etc/fstab: {fstab},nofail 0 0")
     else:
         again = ["mount.aspen", spec, options.mountpoint, "-o", join_options(options.words)]
         click.echo(f"  to mount it again: {shlex.join(again)}")
+
+
+def _given(line: str | None, method: str | None, options: LoginOptions) -> ClientCredentials:
+    """Returns the credentials on standard input, or a public line with its login."""
+    if line is None and method is None and not any(options):
+        given = credentials.decode(_read_input())
+        if given.token:
+            return given
+    if line is None or method is None:
+        raise click.UsageError("a login needs --method, and --line with what `aspen export line` prints")
+    given = credentials.decode(os.fsencode(line))
+    if given.token:
+        raise click.UsageError("that line has a token: give it on standard input, without --method")
+    options.check(method)
+    source = tuple(options.source(method) or ())
+    login = ClientLogin(
+        method, options.mount(method), options.role or "", source, options.certificate_files()
+    )
+    return given._replace(login=login)
 
 
 def _read_input() -> bytes:
@@ -99,8 +136,10 @@ def _read_input() -> bytes:
     return sys.stdin.buffer.read(credentials_file.FILE_BYTES_MAX)
 
 
-def _default_file(given: ClientCredentials) -> Path:
-    return credentials_directory(os.environ, os.geteuid()) / f"{given.cluster}-{given.client}.client"
+def _default_file(given: ClientCredentials, directory: str) -> Path:
+    """Each mount that logs in has its own file, since jobs on one host may share a line but not a proof."""
+    name = given.client or f"{given.export}-{zlib.crc32(os.fsencode(os.path.abspath(directory))):08x}"
+    return credentials_directory(os.environ, os.geteuid()) / f"{given.cluster}-{name}.client"
 
 
 def _is_mounted(given: ClientCredentials, path: Path, options: MountOptions) -> bool:
@@ -114,9 +153,12 @@ def _is_mounted(given: ClientCredentials, path: Path, options: MountOptions) -> 
 
 
 def _renew(given: ClientCredentials, path: Path, options: MountOptions) -> None:
-    """Saves credentials that a member admits, and waits until the running mount is connected."""
+    """Saves credentials that a member admits, and waits until the running mount is connected. A login is
+    not tried first, since its proof may work only once.
+    """
     try:
-        trio.run(dial.check, given)
+        if given.login is None:
+            trio.run(dial.check, given)
     except errors.AspenError as error:
         raise Failure(f"these credentials are not saved: {error}", name=type(error).__name__) from None
     credentials_file.write(path, given)

@@ -87,6 +87,13 @@ class Client:
 
     async def run(self, progress: MountCallbacks) -> None:
         """Serves until unmounted, stopped by a signal, or asked to hand over."""
+        try:
+            await self._serve(progress)
+        finally:
+            if self._is_unmounted or not self._stays():
+                await self._link.log_out()
+
+    async def _serve(self, progress: MountCallbacks) -> None:
         options, takeover, filesystem, link = self._options, self._takeover, self._filesystem, self._link
         remote = self._remote = self._add_trees(await self._first_export())
         async with trio.open_nursery() as nursery:
@@ -218,6 +225,7 @@ class Client:
                 await pause()
             if not hands_over:
                 await self._link.detach()
+                self._is_unmounted = True
         for file in self._remote.files.by_number.values():
             if hands_over and file.unanswered:
                 file.lose_changes()
@@ -226,9 +234,20 @@ class Client:
 
     def _refused(self) -> tuple[str, str]:
         known = self._link.credentials
+        if known.login is not None:
+            return self._login_failed()
         return (
             f"the cluster refuses the client {known.client}: {self._link.refusal}",
             f"on a member, `aspen client add {known.export} {known.client}` prints a new line to run here",
+        )
+
+    def _login_failed(self) -> tuple[str, str]:
+        known, login = self._link.credentials, self._link.login
+        wait_s = max(0, round(login.retries_at_s - time.time()))
+        return (
+            f"the login at {known.login} fails: {login.failure}",
+            f"check the proof and the role, which needs the policy export-{known.export}"
+            + (f"; the next attempt is in {wait_s} s" if "export" in self._facts else ""),
         )
 
     def _disconnected(self) -> tuple[str, str]:
@@ -251,6 +270,8 @@ class Client:
             problems.append(
                 (cause, f"{advice}; it keeps trying, and calls fail after {WAIT_S:g} s without one")
             )
+        elif link.login.failure:
+            warnings.append(self._login_failed())
         lost_files, lost_locks, lost_at_s = self._losses()
         if time.time() - lost_at_s < _LOSS_WARNING_S:
             cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"
@@ -272,6 +293,7 @@ class Client:
             "client": {
                 "name": link.attached.client if link.attached else link.credentials.client,
                 "export": remote.export.described(),
+                "login": link.credentials.login and link.credentials.login.method,
                 "connected": link.is_connected,
                 "member": link.attached.member if link.attached and link.is_connected else None,
                 "address": link.address if link.is_connected else None,

@@ -56,6 +56,8 @@ class PeerFrameType(IntEnum):
     ATTACHED = 15
     NOTICE = 16
     GOODBYE = 17
+    LOGIN = 18  # a client mount's request for a token, and the answer
+    LOGOUT = 19
 
 
 class LinkKind(IntEnum):

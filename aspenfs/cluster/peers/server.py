@@ -45,8 +45,10 @@ log = logging.getLogger(__name__)
 
 Handler = Callable[[int, Any], Awaitable[Any]]
 AtOnce = Callable[[int, Any, Callable[[Any], None]], None]  # without a task: see `seams.PeerCallbacks`
-# Admits a client mount, by its stream, its greeting and its host. Returns the connection, which has not run.
-ClientHandler = Callable[[TlsStream, bytes, str], Awaitable[PeerChannel]]
+# Serves a client mount, by its stream, the type and payload of its greeting, and its host. Returns the
+# connection, which has not run, or None if the answer ends it.
+ClientHandler = Callable[[TlsStream, int, bytes, str], Awaitable[PeerChannel | None]]
+_CLIENT_GREETINGS = (PeerFrameType.ATTACH, PeerFrameType.LOGIN, PeerFrameType.LOGOUT)
 
 _LINES_MAX, _LINES_S = 20, 10  # at most so many log lines about refused clients in so many seconds
 
@@ -287,8 +289,8 @@ class PeerServer:
         if certificate is None:
             # What it asks may need the leader and a commit.
             stranger.scope.deadline += 2 * PROPOSAL_TIMEOUT_MS / 1000
-            if kind == PeerFrameType.ATTACH and self._owner.clients is not None:
-                return await self._owner.clients(stream, bytes(payload), stranger.host)
+            if kind in _CLIENT_GREETINGS and self._owner.clients is not None:
+                return await self._owner.clients(stream, kind, bytes(payload), stranger.host)
             await stream.send([await self._owner.answer_unauthenticated(kind, bytes(payload), stranger.host)])
             return None
         name = ca.name_of(certificate)

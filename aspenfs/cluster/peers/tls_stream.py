@@ -108,6 +108,14 @@ class TlsStream:
         """Returns when the peer's verified certificate expires, in seconds since the epoch."""
         return ssl.cert_time_to_seconds(str((self._tls.getpeercert() or {})["notAfter"]))
 
+    def binding(self) -> bytes:
+        """Returns bytes that both ends of this connection have, and no other connection: a Finished message,
+        which is a MAC of the whole handshake (RFC 8446 §4.4.4).
+        """
+        if not (finished := self._tls.get_channel_binding()):
+            raise Broken("the connection has no channel binding")
+        return finished
+
     # --- sending ---
 
     async def send(self, parts: Iterable[bytes]) -> None:

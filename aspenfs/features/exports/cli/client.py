@@ -14,6 +14,13 @@ from aspenfs.console.table import print_table
 F = TypeVar("F", bound=Callable[..., Any])
 _NOTES = ("began", "has_locks", "is_capped", "sealed")
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
+address_option = click.option(
+    "--address",
+    "pinned",
+    metavar="HOST:PORT",
+    multiple=True,
+    help="Use only these members, in this order. Default: any member.",
+)
 
 
 def line_options(command: F) -> F:
@@ -26,15 +33,8 @@ def line_options(command: F) -> F:
         show_default=True,
         help="The token ends when it was not used for this long.",
     )
-    pinned = click.option(
-        "--address",
-        "pinned",
-        metavar="HOST:PORT",
-        multiple=True,
-        help="Use only these members, in this order. Default: any member.",
-    )
     quiet = click.option("-q", "--quiet", is_flag=True, help="Print the credentials alone.")
-    return ttl(pinned(quiet(command)))
+    return ttl(address_option(quiet(command)))
 
 
 def line_params(client: str, ttl_ms: int, pinned: tuple[str, ...]) -> dict[str, Any]:
@@ -133,8 +133,8 @@ def _warn_silent(found: Mapping[str, Any]) -> None:
     epilog=f"""\b
 With --json: {{"clients": [{{"name", "export", "accessor", "expires"}}], "silent": [MEMBER],
 "sealed": [MEMBER], "sessions": [{{"id", "client", "export", "member", "connected", "address",
-"host", "release", "since", "calls", "open_files"}}]}}. "host" and "release" are what the client
-says of itself.
+"host", "release", "login", "since", "calls", "open_files"}}]}}. "host", "release" and "login"
+(the method by which it logs in, or null) are what the client says of itself.
 
 {EXIT_CODES_HELP}""",
 )

@@ -13,7 +13,13 @@ from click.core import ParameterSource
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.exports.cli.client import LINE_JSON, line_options, line_params, print_line
+from aspenfs.features.exports.cli.client import (
+    LINE_JSON,
+    address_option,
+    line_options,
+    line_params,
+    print_line,
+)
 from aspenfs.features.exports.core.export import paths_text
 
 
@@ -141,6 +147,27 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     print_table(
         ("EXPORT", "ACTS AS", "CLIENTS", "PATHS"), rows, empty="no exports: aspen export create makes one"
     )
+
+
+@export.command(epilog=f'With --json: {{"line", "addresses", "policy"}}.\n\n{EXIT_CODES_HELP}')
+@click.argument("name")
+@address_option
+@json_option
+@click.pass_obj
+def line(settings: GlobalOptions, name: str, pinned: tuple[str, ...], as_json: bool) -> None:
+    """Print the public line of an export, for clients that log in. It has no secret.
+
+    \b
+    aspen attach DIR --line LINE --method jwt --role ROLE --proof-file FILE
+
+    The role must give its tokens the policy export-NAME.
+    """
+    with failures(), settings.client() as control:
+        made = control.call("export.line", name=name, addresses=list(pinned)).result
+    if as_json:
+        print_json(made)
+    else:
+        click.echo(made["line"])
 
 
 @export.command(epilog=EXIT_CODES_HELP)

@@ -1,7 +1,8 @@
 """The credentials of a client: all that it needs to find a member, to recognise it, and to be admitted.
 
 They are one word (`host/pasted_text.py`), which holds a msgpack array of the fields. It has no key of the
-cluster, but its token is a secret.
+cluster, but its token is a secret. A *public line* has neither a token nor a client's name: its client logs
+in. How it does so is never a part of the word, since a pasted word must not name a file or a command.
 """
 
 import hashlib
@@ -14,6 +15,22 @@ from aspenfs.host import pasted_text
 
 PREFIX: Final = "aspenclient1-"
 ADDRESSES_MAX: Final = 16  # that a client remembers
+_WORD_FIELDS: Final = 7  # all but `login`
+
+
+class ClientLogin(NamedTuple):
+    """How a client gets its token. `source` has the fields of a `ProofSource`, and `certificate` the paths of
+    a chain and its key; either may be empty.
+    """
+
+    method: str
+    path: str
+    role: str
+    source: tuple[str, ...]
+    certificate: tuple[str, ...]
+
+    def __repr__(self) -> str:
+        return f"auth/{self.path}" + (f" as {self.role}" if self.role and self.method != "approle" else "")
 
 
 class ClientCredentials(NamedTuple):
@@ -28,12 +45,13 @@ class ClientCredentials(NamedTuple):
     addresses: tuple[str, ...]
     fingerprints: tuple[bytes, ...]
     is_pinned: bool = False
+    login: ClientLogin | None = None
 
     def __repr__(self) -> str:
         return f"<credentials of {self.client}>"
 
     def encode(self) -> str:
-        return pasted_text.encode(PREFIX, msgpack.packb(tuple(self)))
+        return pasted_text.encode(PREFIX, msgpack.packb(self[:_WORD_FIELDS]))
 
 
 def fingerprint(certificate: bytes) -> bytes:
@@ -53,7 +71,7 @@ def decode(saved: bytes) -> ClientCredentials:
         match msgpack.unpackb(packed, use_list=False):
             case (str(), str(), str(), str(), tuple(where), tuple(known), bool(), *_) as fields:
                 if set(map(type, where)) == {str} and set(map(type, known)) == {bytes}:
-                    return ClientCredentials(*fields[: len(ClientCredentials._fields)])
+                    return ClientCredentials(*fields[:_WORD_FIELDS])
     except (ValueError, msgpack.exceptions.UnpackException):
         pass
     raise errors.InvalidArgument("the credentials are damaged or cut off: copy them again, all of them")

@@ -31,6 +31,9 @@ NAMES_MAX: Final = 2048  # of one page of a listing
 CONTENT_BYTES_MAX: Final = 64 * KIB  # of a file that comes with the answer to its open
 TICKET_BYTES_MAX: Final = 2 * KIB
 XATTR_PREFIX: Final = b"user."
+_LOGIN_FIELDS: Final = {"jwt": ("role", "jwt"), "approle": ("role_id", "secret_id"), "cert": ("name", "")}
+METHODS: Final = tuple(_LOGIN_FIELDS)  # by which a client logs in
+_CHAIN_MAX: Final = 8  # certificates of a login
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
 WireStep = tuple[int, bytes, int]  # a negative directory stands for the path whose id is its complement
@@ -46,16 +49,51 @@ class Notice(IntEnum):
     UNBOUND = 5  # number: the member sends no more notices about it
     TICKET = 6  # number, its new ticket; empty if no ticket leads to it any more
     CONTACT = 7  # addresses of the members, certificates of the CAs
+    EXPIRY = 8  # seconds that the token of a client that logs in has left
 
 
 class Attach(NamedTuple):
-    """A client's greeting. `host` and `release` are its own words, for `aspen client list`."""
+    """A client's greeting. `host` and `release` are its own words, for `aspen client list`. `method` is
+    that by which it logs in again when its token ends, if any. `chain` and `signature` are as in a login,
+    since a member needs the certificate to renew the token.
+    """
 
     id: bytes
     token: str
     export: str
     host: str
     release: str
+    method: str = ""
+    chain: tuple[bytes, ...] = ()
+    signature: bytes = b""
+
+
+class LoginRequest(NamedTuple):
+    """A client's request for a token. `path` is the method's mount below auth/. `signature` is that of
+    `key_proof.py`, by the first certificate of `chain`.
+    """
+
+    id: bytes
+    export: str
+    method: str
+    path: str
+    role: str
+    proof: str
+    chain: tuple[bytes, ...] = ()
+    signature: bytes = b""
+
+    def fields(self) -> dict[str, str]:
+        """Returns the fields of Vault's login."""
+        role, proof = _LOGIN_FIELDS[self.method]
+        return {name: value for name, value in ((role, self.role), (proof, self.proof)) if name and value}
+
+
+class LoginAnswer(NamedTuple):
+    """With `is_in_use`, the client's connection to this member goes on with the new token."""
+
+    token: str
+    ttl_s: int
+    is_in_use: bool
 
 
 class Attached(NamedTuple):
@@ -143,6 +181,7 @@ _LOCK: Final = _fields(_U64, _is_flag, _is_flag, _U63, _U63, _U32)  # owner, flo
 _SETATTR: Final = _fields(*map(_optional, (_MODE, _U32, _U32, _U63, _I64, _I64, _I64)))
 _PATH: Final = _array(_fields(_I64, _is_name, _U63), ITEMS_MAX)
 _HANDLE: Final = _U63
+_is_chain: Final = _array(_bytes(FRAME_BYTES_MAX), _CHAIN_MAX)
 
 # The arguments of each call. The methods of `service/calls.py` have their names.
 _CALLS: Final[Mapping[str, _Check]] = {
@@ -229,15 +268,38 @@ def weight(name: str, arguments: Any, frame_bytes: int) -> int:
 
 def check_attach(value: Any) -> Attach:
     """Returns the greeting in a decoded frame. Raises ProtocolError, or NotSupported for another version."""
+    match _after_magic(value):
+        case [bytes(id_), str(token), str(export), str(host), str(release), method, chain, bytes(signed), *_]:
+            if len(id_) == ID_BYTES and method in ("", *METHODS) and _is_chain(chain):
+                return Attach(
+                    id_, token, export, _printable(host), _printable(release), method, chain, signed
+                )
+    raise errors.ProtocolError("not the greeting of a client")
+
+
+def check_login(value: Any) -> LoginRequest:
+    """Returns the login in a decoded frame. Raises like `check_attach`."""
+    match _after_magic(value):
+        case [bytes(id_), str(), str(method), str(), str(), str(), chain, bytes(), *_] as fields:
+            if len(id_) == ID_BYTES and method in METHODS and _is_chain(chain):
+                return LoginRequest(*fields[: len(LoginRequest._fields)])
+    raise errors.ProtocolError("not the login of a client")
+
+
+def check_logout(value: Any) -> str:
+    """Returns the token to revoke in a decoded frame. Raises like `check_attach`."""
+    match _after_magic(value):
+        case [str(token), *_]:
+            return token
+    raise errors.ProtocolError("not the logout of a client")
+
+
+def _after_magic(value: Any) -> list[Any]:
     match value:
         case (str(magic), tuple(versions), *rest) if magic == MAGIC:
             if VERSION not in versions:
                 raise errors.NotSupported("this member speaks another protocol: upgrade the older of the two")
-            match rest:
-                case [bytes(id_), str(token), str(export), str(host), str(release), *_] if (
-                    len(id_) == ID_BYTES
-                ):
-                    return Attach(id_, token, export, _printable(host), _printable(release))
+            return rest
     raise errors.ProtocolError("not the greeting of a client")
 
 

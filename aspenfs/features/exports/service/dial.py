@@ -1,6 +1,7 @@
 """Opens a client's connection to one member: recognises the cluster by its CA, and then shows the token.
+A login and a logout each have a connection of their own.
 
-It loads no X.509 library, which would take a third of a client's memory.
+Only a login by certificate loads an X.509 library, which would take a third of a client's memory.
 """
 
 import os
@@ -9,6 +10,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import trio
@@ -19,7 +21,7 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream, strict_context
 from aspenfs.features.exports.core import protocol
 from aspenfs.features.exports.core.credentials import ClientCredentials, fingerprint
-from aspenfs.features.exports.core.protocol import Attach, Attached
+from aspenfs.features.exports.core.protocol import Attach, Attached, LoginAnswer, LoginRequest
 from aspenfs.limits import KIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
 
 T = TypeVar("T")
@@ -44,28 +46,75 @@ async def fetch_authorities(address: str, fingerprints: Sequence[bytes]) -> list
 
 
 async def attach(
-    address: str, authorities: Sequence[bytes], greeting: Attach
+    address: str, authorities: Sequence[bytes], greeting: Attach, certificate: Sequence[str] = ()
 ) -> tuple[TlsStream, Attached, Any]:
-    """Returns the connection, the member's answer, and the frames that have come with that. Raises the
-    member's refusal, or PeerUnreachable.
+    """Returns the connection, the member's answer, and the frames that have come with that. `certificate` is
+    empty, or the paths of a chain and its key.
+
+    Raises the member's refusal, PeerUnreachable, or InvalidArgument if the certificate cannot be used.
     """
 
     async def ask(stream: TlsStream) -> tuple[Attached, list[bytes]]:
-        if stream.peer_expires_s() <= time.time():
-            raise errors.PeerRefused("its certificate has expired by the clock of this host")
-        await stream.send(
-            [frames.encode(PeerFrameType.ATTACH, (protocol.MAGIC, (protocol.VERSION,), *greeting))]
-        )
-        try:
-            payload, more = await _answer(stream, PeerFrameType.ATTACHED)
-        except errors.ProtocolError as error:
-            raise errors.NotSupported(f"its release may serve no clients yet: {error}") from None
+        signed = greeting._replace(**await _sign(stream, certificate))
+        payload, more = await _greet(stream, PeerFrameType.ATTACH, signed, PeerFrameType.ATTACHED)
         return Attached(*frames.unpack(payload)[: len(Attached._fields)]), more
 
     stream, (attached, more) = await _exchange(address, authorities, ask)
     with suppress(OSError):  # the first read reports it
         addresses.tune(stream.socket, unsent_bytes=_UNSENT_BYTES, silence_ms=PEER_IDLE_MS)
     return stream, attached, more
+
+
+async def log_in(
+    address: str, authorities: Sequence[bytes], request: LoginRequest, certificate: Sequence[str]
+) -> LoginAnswer:
+    """Returns a new token. Raises like `attach`."""
+
+    async def ask(stream: TlsStream) -> LoginAnswer:
+        signed = request._replace(**await _sign(stream, certificate))
+        payload, _ = await _greet(stream, PeerFrameType.LOGIN, signed, PeerFrameType.LOGIN)
+        return LoginAnswer(*frames.unpack(payload)[: len(LoginAnswer._fields)])
+
+    stream, answer = await _exchange(address, authorities, ask)
+    stream.close()
+    return answer
+
+
+async def log_out(address: str, fingerprints: Sequence[bytes], token: str) -> None:
+    """Revokes a token. Raises like `attach`."""
+    kind, authorities = PeerFrameType.LOGOUT, await fetch_authorities(address, fingerprints)
+    stream, _ = await _exchange(address, authorities, lambda stream: _greet(stream, kind, (token,), kind))
+    stream.close()
+
+
+async def _sign(stream: TlsStream, certificate: Sequence[str]) -> dict[str, Any]:
+    """Returns the fields of a greeting that prove the certificate's key in this connection."""
+    if not certificate:
+        return {}
+    from aspenfs.features.exports.core import key_proof
+
+    def sign(binding: bytes) -> tuple[tuple[bytes, ...], bytes]:
+        try:
+            chain, key = (Path(name).read_bytes() for name in certificate)
+        except OSError as error:
+            raise errors.InvalidArgument(f"{error.filename}: {error.strerror}") from None
+        return key_proof.sign(chain, key, binding)
+
+    chain, signature = await trio.to_thread.run_sync(sign, stream.binding(), abandon_on_cancel=True)
+    return {"chain": chain, "signature": signature}
+
+
+async def _greet(
+    stream: TlsStream, kind: PeerFrameType, fields: Sequence[Any], wanted: PeerFrameType
+) -> tuple[memoryview, list[bytes]]:
+    """Sends a greeting, which has a secret, if the member's certificate is valid. Returns like `_answer`."""
+    if stream.peer_expires_s() <= time.time():
+        raise errors.PeerRefused("its certificate has expired by the clock of this host")
+    await stream.send([frames.encode(kind, (protocol.MAGIC, (protocol.VERSION,), *fields))])
+    try:
+        return await _answer(stream, wanted)
+    except errors.ProtocolError as error:
+        raise errors.NotSupported(f"its release may serve no clients yet: {error}") from None
 
 
 async def check(given: ClientCredentials) -> None:

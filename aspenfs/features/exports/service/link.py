@@ -9,6 +9,7 @@ import logging
 import random
 import socket
 import struct
+import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -28,6 +29,7 @@ from aspenfs.features.exports.core.credentials import fingerprint
 from aspenfs.features.exports.core.export import Export
 from aspenfs.features.exports.core.protocol import LOCK_WAIT, Attach, Attached, Goodbye, Notice
 from aspenfs.features.exports.service import credentials_file, dial
+from aspenfs.features.exports.service.login import ClientToken, log_out
 from aspenfs.features.exports.tree.inodes import RemoteInode
 from aspenfs.features.exports.tree.link import RemoteCall
 from aspenfs.host import installed
@@ -42,6 +44,7 @@ _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 2.0  # between two rounds of attempts, half o
 _REFUSED_S: Final = 5.0  # between two attempts with a token that was refused
 _RESPONSIVE_S: Final = 2.5 * PEER_PING_MS / 1000
 _CANCEL_S: Final = 5.0  # for the member to confirm that a wait for a lock has ended
+_REPLACED_S: Final = 2.0  # for the calls under way with a token that was replaced
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: unsent calls must not arrive after their repetition
 
 
@@ -109,7 +112,9 @@ class MemberLink:
 
     def __init__(self, path: Path, facts: dict[str, Any]) -> None:
         self._path, self._facts = path, facts
-        self.credentials = credentials_file.read(path)
+        self.credentials = self._saved = credentials_file.read(path)
+        self.login, self._saved_ns = ClientToken(facts), self._modified_ns()
+        self._logging_in = trio.Lock()
         self._authorities: Sequence[bytes] = ()
         self._connection: _Connection | None = None
         self._listener: Listener | None = None
@@ -275,6 +280,8 @@ class MemberLink:
             notice = frames.unpack(payload)
             if notice[0] == Notice.CONTACT:
                 self._learn(*notice[1:3])
+            elif notice[0] == Notice.EXPIRY:
+                self.login.renewed(notice[1])
             else:
                 listener.notice(*notice)
         elif kind == PeerFrameType.GOODBYE:
@@ -337,7 +344,67 @@ class MemberLink:
             id_ = random.SystemRandom().randbytes(protocol.ID_BYTES)
         self._authorities = self._authorities or await dial.fetch_authorities(address, known.fingerprints)
         greeting = Attach(id_, known.token, known.export, socket.gethostname(), installed.release())
-        return _Admission(address, id_, *await dial.attach(address, self._authorities, greeting))
+        if known.login is None:
+            return _Admission(address, id_, *await dial.attach(address, self._authorities, greeting))
+        async with self._logging_in:
+            is_new = False
+            while True:
+                if not self.login.token:
+                    is_new = True
+                    await self._log_in(address, id_)
+                login = self.credentials.login or known.login
+                greeting = greeting._replace(token=self.login.token, method=login.method)
+                try:
+                    found = await dial.attach(address, self._authorities, greeting, login.certificate)
+                except errors.InvalidArgument as error:
+                    raise self.login.failed(str(error)) from None
+                except errors.AccessDenied as error:
+                    await self.log_out(address)
+                    if is_new:
+                        raise self.login.failed(str(error)) from None
+                else:
+                    self.login.accepted()
+                    return _Admission(address, id_, *found)
+
+    # --- logins ---
+
+    async def _log_in(self, address: str, id_: bytes) -> bool:
+        self._read_credentials()
+        known = self.credentials
+        assert known.login is not None
+        self._authorities = self._authorities or await dial.fetch_authorities(address, known.fingerprints)
+        return await self.login.log_in(known.login, address, self._authorities, id_, known.export)
+
+    async def _replace_tokens(self) -> None:
+        """Logs in before the token ends. The connection goes on, unless the new token has another holder."""
+        while True:
+            await trio.sleep(0.5)
+            async with self._logging_in:
+                connection, former = self._connection, self.login.token
+                if connection is None or not self.login.is_due:
+                    continue
+                try:
+                    is_in_use = await self._log_in(*self._facts["session"])
+                except errors.AspenError as error:
+                    if not isinstance(error, errors.AccessDenied):
+                        self.login.failed(str(error))
+                    continue
+                self.login.accepted()
+            try:
+                await trio.sleep(_REPLACED_S)
+            finally:
+                await log_out(former, [self.address], self.credentials.fingerprints)
+            if not is_in_use:  # the member notices the revocation, and ends the connection in order
+                await connection.over.wait()
+
+    async def log_out(self, address: str = "") -> None:
+        """Revokes the token if a login has made it, at `address` or at any member."""
+        token, others = self.login.token, dict.fromkeys([self.address, *self.credentials.addresses])
+        self.login.drop()
+        addresses = [address] if address else list(filter(None, others))
+        await log_out(token, addresses, self.credentials.fingerprints)
+
+    # --- running ---
 
     async def run(self, listener: Listener, has_files: Callable[[], bool]) -> None:
         """Keeps a connection until cancelled. It begins with that of `connect`, if there is one. `has_files`
@@ -346,6 +413,8 @@ class MemberLink:
         self._listener = listener
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._expire_calls)
+            if self.credentials.login is not None:
+                nursery.start_soon(self._replace_tokens)
             if self.attached is None:
                 await self._reconnect(None, has_files)
             while True:
@@ -431,15 +500,32 @@ class MemberLink:
             log.warning("refused: %s", self.refusal)
             listener.drop_caches()
         self._fail_queued()
-        await trio.sleep(_REFUSED_S)
-        self._read_credentials()
+        if self.credentials.login is None:
+            await trio.sleep(_REFUSED_S)
+            self._read_credentials()
+        while time.time() < self.login.retries_at_s:
+            await trio.sleep(1)
+            self._read_credentials()
 
     def _read_credentials(self) -> None:
-        """Adopts the credentials of a new line for the same export, if the file has them."""
+        """Adopts the credentials of a new line for the same export, if the file has them. Saving the file
+        again ends the pause after a failed login.
+        """
+        if (modified_ns := self._modified_ns()) != self._saved_ns:
+            self._saved_ns = modified_ns
+            self.login.reset()
         with contextlib.suppress(errors.InvalidArgument):
-            found = credentials_file.read(self._path)
-            if found.token != self.credentials.token and found[:2] == self.credentials[:2]:
-                self.credentials, self._authorities = found, ()
+            found, known = credentials_file.read(self._path), self.credentials
+            if found[:2] != known[:2] or (found.login is None) != (known.login is None):
+                return
+            if found.token != known.token or (found.login and found != self._saved):
+                self.credentials, self._saved, self._authorities = found, found, ()
+
+    def _modified_ns(self) -> int:
+        try:
+            return self._path.stat().st_mtime_ns
+        except OSError:
+            return 0
 
     async def detach(self) -> None:
         """Ends the session at the member, after the calls that are under way."""

@@ -11,13 +11,16 @@ deleted.
 
 import hashlib
 import json
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from aspenfs import errors
 from aspenfs.features.exports.core.export import SECRETS, Export, ExportPath
+from aspenfs.features.exports.core.protocol import LoginRequest
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
 from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
@@ -29,6 +32,8 @@ _EXPORTS, _CLIENTS = "export/", "client/"
 _KEY_BYTES: Final = 32
 _EXPORTS_KEPT: Final = 1_000
 _RENEWED_BELOW: Final = 0.9  # of its TTL; so a token ends about a TTL after its last use
+_RECHECK_NS: Final = 5_000_000_000  # between two checks of a token's certificate
+_TOKENS_KEPT: Final = 2_048
 _READS: Final = ("read", "list")
 _WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
 _UPDATE: Final = SecretsOperation.UPDATE
@@ -47,6 +52,14 @@ class Grant(NamedTuple):
     client: str
     identity: CallerIdentity
 
+    @property
+    def holder(self) -> str:
+        """What stays the same when a client logs in again: the token's entity, if it has one."""
+        return f"entity {self.identity.entity}" if self.identity.entity else f"token {self.identity.shown}"
+
+    def with_certificates(self, chain: Sequence[bytes]) -> "Grant":
+        return self._replace(identity=replace(self.identity, certificates=chain)) if chain else self
+
 
 class Registry:
     """Reads and changes exports. Each method raises Sealed unless this node's secrets are open. `by` is the
@@ -56,6 +69,7 @@ class Registry:
     def __init__(self, secrets: SecretsCore) -> None:
         self._secrets = secrets
         self._exports: Lru[str, StoredExport] = Lru(_EXPORTS_KEPT)
+        self._recheck_ns: Lru[str, float] = Lru(_TOKENS_KEPT)  # by token; infinite if it has no certificate
 
     @property
     def is_open(self) -> bool:
@@ -204,7 +218,10 @@ class Registry:
     async def revoke(self, client: str, by: CallerCredentials) -> None:
         storage = await self._storage()
         if (row := await storage.get(_CLIENTS + client)) is None:
-            raise errors.NotFound(f"there is no client {client}: `aspen client list` shows those that exist")
+            raise errors.NotFound(
+                f"there is no client {client}: `aspen client list` shows those that exist; to end one that "
+                "logs in, disable its identity"
+            )
         accessor = _client_row(row.value)[1]
         await self._secrets.request(by, _UPDATE, "auth/token/revoke-accessor", {"accessor": accessor})
         await storage.commit({_CLIENTS + client: None}, {_CLIENTS + client: row.revision})
@@ -244,19 +261,78 @@ class Registry:
         row = await (await self._storage()).get(_CLIENTS + name) if name else None
         if row is not None and _client_row(row.value)[1] == identity.token:
             return name
-        return identity.name.replace(" ", ":")
+        return (identity.entity or identity.name).replace(" ", ":")
 
-    async def renew(self, identity: CallerIdentity) -> float:
-        """Renews a token if that is due. Returns the seconds until it may be due again."""
+    async def renew(self, identity: CallerIdentity) -> tuple[float, int]:
+        """Renews a token if that is due. Returns the seconds until it may be due again, and those that it has
+        left, or 0 if it cannot be renewed.
+        """
         token = await self._token(identity.token) if identity.token else None
         if token is None or not token["renewable"]:
-            return float("inf")
+            return float("inf"), 0
         ttl_s = float(token.get("period") or token["creation_ttl"])
-        if token["ttl"] < _RENEWED_BELOW * ttl_s:
+        if (left_s := token["ttl"]) < _RENEWED_BELOW * ttl_s:
             with suppress(errors.InvalidArgument):  # it has reached its maximum
                 request = SecretsRequest(_UPDATE, "renew-self", {}, identity)
-                await (await self._opened()).tokens.handle(request)
-        return (1 - _RENEWED_BELOW) * ttl_s
+                auth = (await (await self._opened()).tokens.handle(request)).auth
+                assert auth is not None
+                left_s = auth["lease_duration"]
+        return (1 - _RENEWED_BELOW) * ttl_s, left_s
+
+    # --- logins ---
+
+    async def log_in(self, request: LoginRequest, chain: tuple[bytes, ...], remote: str) -> tuple[Grant, int]:
+        """Logs a client in as Vault's API would, and returns what the token is admitted to and its TTL.
+        `chain` is proven. Raises the login's error, or AccessDenied. Call it after a barrier.
+        """
+        opened, mount = await self._opened(), f"auth/{request.path}"
+        found = await opened.mounts.find(mount)
+        if found is None or found[1] or found[0].type.replace("oidc", "jwt") != request.method:
+            raise errors.InvalidArgument(f"no auth method of the type {request.method} is enabled there")
+        caller = CallerCredentials(remote=remote, certificates=chain)
+        response = await self._secrets.request(
+            caller, _UPDATE, f"{mount}/login", request.fields(), barrier=False
+        )
+        if (auth := response.auth) is None:
+            raise errors.AccessDenied("; ".join(response.errors))
+        try:
+            grant = await self.check(auth["client_token"], request.export, remote)
+        except errors.AccessDenied:
+            await self._revoke_login(
+                CallerIdentity(name="", token=auth["accessor"], shown=auth["client_token"], remote=remote)
+            )
+            raise
+        return grant.with_certificates(chain), auth["lease_duration"]
+
+    async def log_out(self, token: str, remote: str) -> None:
+        """Revokes a token for its holder, whatever its policies are. One that is not valid is ignored."""
+        with suppress(errors.AccessDenied):
+            await self._revoke_login(
+                await (await self._opened()).tokens.authenticate(token, remote, is_use=False)
+            )
+
+    async def _revoke_login(self, identity: CallerIdentity) -> None:
+        with suppress(errors.AccessDenied, errors.InvalidArgument):  # it has ended, or is a batch token
+            await self._secrets.revoke_own(identity)
+
+    async def check_certificate(self, identity: CallerIdentity) -> None:
+        """Raises AccessDenied if a token is from a login by certificate that would not be renewed now, as
+        after the certificate's revocation. A check that has passed counts for some seconds.
+        """
+        now_ns = self._secrets.clock.monotonic_ns()
+        if now_ns < (self._recheck_ns.get(identity.shown) or 0):
+            return
+        opened = await self._opened()
+        token = await opened.tokens.own(identity)
+        found = await opened.mounts.find(token.path)
+        if found is None or found[0].type != "cert":
+            self._recheck_ns.keep(identity.shown, float("inf"))
+            return
+        try:
+            await opened.logins.terms(token, identity)
+        except errors.InvalidArgument:
+            raise errors.AccessDenied("the certificate is revoked, expired or no longer trusted") from None
+        self._recheck_ns.keep(identity.shown, now_ns + _RECHECK_NS)
 
 
 def _client_row(value: bytes) -> tuple[str, str]:

@@ -39,6 +39,7 @@ class ExportControl:
         return {
             "export.create": Command(self._create),
             "export.list": Command(self._list),
+            "export.line": Command(self._public_line),
             "export.delete": Command(self._delete),
             "client.add": Command(self._add),
             "client.list": Command(self._clients),
@@ -120,25 +121,36 @@ class ExportControl:
         await self._registry.require(export)
         began = await self._server.port.listen()
         auth = await self._registry.add(export, client, ttl_s, _by(call))
-        by_node, own = self._server.port.addresses(), self._resources.store.node_id
-        others = [some[0] for node, some in sorted(by_node.items()) if some and node != own]
-        where = pinned or tuple(dict.fromkeys([*by_node[own][:2], *others]))[:_LINE_ADDRESSES_MAX]
-        fingerprints = tuple(map(fingerprint, self._server.port.authorities()))
-        cluster = self._resources.cluster.rpartition("/")[0]
-        made = ClientCredentials(
-            cluster, export, client, auth["client_token"], where, fingerprints, bool(pinned)
-        )
+        made = self._credentials(export, client, auth["client_token"], pinned)
         return {
             "is_capped": auth["lease_duration"] < ttl_s,
             "client": client,
             "credentials": made.encode(),
             "accessor": auth["accessor"],
             "ttl_s": auth["lease_duration"],
-            "addresses": where,
+            "addresses": made.addresses,
             "began": began,
             "has_locks": self._resources.has_network,
             "sealed": await self._sealed(),
         }
+
+    async def _public_line(self, call: Call) -> Mapping[str, Any]:
+        export, pinned = check_name(call.params.get("name"), "an export"), _pinned(call)
+        await self._resources.store.barrier()
+        await self._registry.require(export)
+        await self._server.port.listen()
+        made = self._credentials(export, "", "", pinned)
+        return {"line": made.encode(), "addresses": made.addresses, "policy": f"export-{export}"}
+
+    def _credentials(
+        self, export: str, client: str, token: str, pinned: tuple[str, ...]
+    ) -> ClientCredentials:
+        by_node, own = self._server.port.addresses(), self._resources.store.node_id
+        others = [some[0] for node, some in sorted(by_node.items()) if some and node != own]
+        where = pinned or tuple(dict.fromkeys([*by_node[own][:2], *others]))[:_LINE_ADDRESSES_MAX]
+        fingerprints = tuple(map(fingerprint, self._server.port.authorities()))
+        cluster = self._resources.cluster.rpartition("/")[0]
+        return ClientCredentials(cluster, export, client, token, where, fingerprints, bool(pinned))
 
     async def _clients(self, call: Call) -> Mapping[str, Any]:
         await self._resources.store.barrier()
@@ -200,9 +212,14 @@ def _is_path(value: Any) -> bool:
 def _client_settings(call: Call) -> tuple[str, int, tuple[str, ...]]:
     """Returns a new client's name, the TTL of its token, and the addresses that it is pinned to."""
     client = check_name(call.params.get("client"), "a client")
-    ttl_s, pinned = call.params.get("ttl_s"), call.params.get("addresses") or []
+    ttl_s = call.params.get("ttl_s")
     if type(ttl_s) is not int or ttl_s <= 0:
         raise errors.InvalidArgument("ttl_s: a number of seconds is needed")
+    return client, ttl_s, _pinned(call)
+
+
+def _pinned(call: Call) -> tuple[str, ...]:
+    pinned = call.params.get("addresses") or []
     if not isinstance(pinned, list) or len(pinned) > ADDRESSES_MAX:
         raise errors.InvalidArgument(f"a client has {ADDRESSES_MAX} addresses at most")
-    return client, ttl_s, tuple(str(addresses.parse(str(address))) for address in pinned)
+    return tuple(str(addresses.parse(str(address))) for address in pinned)

@@ -18,10 +18,17 @@ from aspenfs import errors
 from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
-from aspenfs.features.exports.core import protocol
+from aspenfs.features.exports.core import key_proof, protocol
 from aspenfs.features.exports.core.credentials import ADDRESSES_MAX
 from aspenfs.features.exports.core.export import check_name
-from aspenfs.features.exports.core.protocol import SESSION_S, Attached, Notice
+from aspenfs.features.exports.core.protocol import (
+    SESSION_S,
+    Attach,
+    Attached,
+    LoginAnswer,
+    LoginRequest,
+    Notice,
+)
 from aspenfs.features.exports.service.channel import ClientChannel
 from aspenfs.features.exports.service.registry import Grant, Registry
 from aspenfs.features.exports.service.scopes import FilesScope, KvScope
@@ -38,7 +45,7 @@ from aspenfs.vfs.coherence import Coherence
 log = logging.getLogger(__name__)
 
 SESSIONS_MAX: Final = 1024  # of one member
-TOKEN_SESSIONS_MAX: Final = 256  # of one token on one member, so that it cannot lock the others out
+TOKEN_SESSIONS_MAX: Final = 256  # of one holder on one member, so that it cannot lock the others out
 CHECK_S: Final = 2.0  # between two checks of each token
 _CUT_OFF_S: Final = 6.0  # without a majority, a member cannot learn of revocations; an election takes less
 _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
@@ -73,7 +80,7 @@ class ClientServer:
         self._is_running, self._is_stopping = trio.Event(), False
         self._counts = Counter[str]()
         self._contact: tuple[Any, ...] = ()  # as the clients have it
-        port.accept_clients(self._admit)
+        port.accept_clients(self._greeted)
 
     async def run(self) -> None:
         """Goes on with the sessions of the previous daemon, and serves clients until cancelled."""
@@ -90,19 +97,50 @@ class ClientServer:
 
     # --- admission ---
 
-    async def _admit(self, stream: TlsStream, payload: bytes, host: str) -> ClientChannel:
+    async def _greeted(self, stream: TlsStream, kind: int, payload: bytes, host: str) -> ClientChannel | None:
+        answer: tuple[Any, ...] = ()
         try:
-            attach = protocol.check_attach(frames.unpack_greeting(payload))
+            greeting = frames.unpack_greeting(payload)
             await self._is_running.wait()
-            await self.resources.store.barrier()
-            grant = await self.registry.admit(attach.token, check_name(attach.export, "an export"), host)
-            if grant.stored.export.is_writable:
-                await self._share_kernel_cache()
-            key = hashlib.sha256(attach.id + attach.token.encode()).digest()[: protocol.ID_BYTES]
-            session = await self._session(key, grant)
+            if kind == PeerFrameType.ATTACH:
+                return await self._admit(stream, protocol.check_attach(greeting), host)
+            if kind == PeerFrameType.LOGIN:
+                answer = await self._log_in(stream, protocol.check_login(greeting), host)
+            else:
+                token = protocol.check_logout(greeting)
+                await self.resources.store.barrier()
+                await self.registry.log_out(token, host)
         except errors.AspenError:
             self._counts["refused_total"] += 1
             raise
+        await stream.send([frames.encode(PeerFrameType(kind), answer)])
+        return None
+
+    async def _log_in(self, stream: TlsStream, request: LoginRequest, host: str) -> LoginAnswer:
+        """Makes a token. A connected session of the same client and holder goes on with it."""
+        check_name(request.export, "an export")
+        await self.resources.store.barrier()
+        grant, ttl_s = await self.registry.log_in(request, await self._proven(request, stream), host)
+        key, token = _key(request.id, grant), grant.identity.shown
+        channel = self._channels.get(key)
+        if channel is None or channel.address != host or channel.session.revision != grant.stored.revision:
+            return LoginAnswer(token, ttl_s, False)
+        channel.attach = channel.attach._replace(token=token)
+        channel.session.admit(grant, host)
+        self._renews_at[key] = 0.0
+        return LoginAnswer(token, ttl_s, True)
+
+    async def _admit(self, stream: TlsStream, attach: Attach, host: str) -> ClientChannel:
+        await self.resources.store.barrier()
+        grant = await self.registry.admit(attach.token, check_name(attach.export, "an export"), host)
+        grant = grant.with_certificates(await self._proven(attach, stream))
+        await self.registry.check_certificate(grant.identity)
+        if grant.stored.export.is_writable:
+            await self._share_kernel_cache()
+        key = _key(attach.id, grant)
+        session = await self._session(key, grant)
+        if session.is_admitted and session.grant.identity.shown != grant.identity.shown:
+            self._renews_at[key] = 0.0
         session.admit(grant, host)
         assert self._tasks is not None
         channel = self._channels[key] = ClientChannel(stream, session, attach, host, self._tasks, self._ended)
@@ -116,6 +154,13 @@ class ClientServer:
         self._tasks.start_soon(self._renew, key, grant)
         log.info("clients: client=%s export=%s address=%s connected", grant.client, attach.export, host)
         return channel
+
+    async def _proven(self, greeting: Attach | LoginRequest, stream: TlsStream) -> tuple[bytes, ...]:
+        """Returns the certificates of a greeting, or none unless their key has signed for this connection."""
+        if not greeting.chain:
+            return ()
+        check = partial(key_proof.is_proven, greeting.chain, greeting.signature, stream.binding())
+        return greeting.chain if await trio.to_thread.run_sync(check) else ()
 
     async def _share_kernel_cache(self) -> None:
         coherence = self.member.filesystem.coherence
@@ -138,13 +183,10 @@ class ClientServer:
         if self._is_stopping:
             raise errors.Busy("this member is stopping")
         if session is None:
-            token = grant.identity.shown
-            own = sum(
-                one.is_admitted and one.grant.identity.shown == token for one in self._sessions.values()
-            )
+            own = sum(one.is_admitted and one.grant.holder == grant.holder for one in self._sessions.values())
             if len(self._sessions) >= SESSIONS_MAX or own >= TOKEN_SESSIONS_MAX:
                 raise errors.Overloaded(
-                    f"a member serves {SESSIONS_MAX} clients, and {TOKEN_SESSIONS_MAX} with one token"
+                    f"a member serves {SESSIONS_MAX} clients, and {TOKEN_SESSIONS_MAX} of one identity"
                 )
             salt = self.member.secrets.core.entropy.random_bytes(protocol.ID_BYTES)
             session = self._sessions[key] = Session(self.member, key, salt, grant.stored.revision)
@@ -187,12 +229,20 @@ class ClientServer:
             await trio.lowlevel.checkpoint()
 
     async def _check_token(self, key: bytes, channel: ClientChannel) -> None:
-        attach = channel.attach
+        attach, certificates = channel.attach, channel.session.grant.identity.certificates
         try:
             grant = await self.registry.check(attach.token, attach.export, channel.address)
+            grant = grant.with_certificates(certificates)
+            await self.registry.check_certificate(grant.identity)
         except errors.AccessDenied as error:
+            if channel.attach is not attach:  # a login has replaced the token meanwhile
+                return
             self._counts["revoked_total"] += not channel.is_leaving
-            self._evict(channel, str(error), error)
+            if attach.method:  # the session waits for its next login
+                assert self._tasks is not None
+                self._tasks.start_soon(partial(channel.leave, str(error), returns=True, syncs=True))
+            else:
+                self._evict(channel, str(error), error)
         except errors.AspenError as error:
             self._leave(channel, str(error))
         else:
@@ -207,7 +257,12 @@ class ClientServer:
             return
         self._renews_at[key], next_s = float("inf"), CHECK_S
         try:
-            next_s = await self.registry.renew(grant.identity)
+            next_s, left_s = await self.registry.renew(grant.identity)
+            channel = self._channels.get(key)
+            if channel is not None and channel.attach.token != grant.identity.shown:
+                next_s = 0.0  # a login has replaced the token meanwhile
+            elif channel is not None and channel.attach.method and left_s:
+                channel.notify((Notice.EXPIRY, left_s))
         except errors.AspenError as error:
             log.info("clients: client=%s the token is not renewed yet: %s", grant.client, error)
         if key in self._renews_at:
@@ -278,6 +333,7 @@ class ClientServer:
                 "id": hashlib.sha256(key).hexdigest()[:8],
                 "client": session.grant.client if session.is_admitted else None,
                 "export": session.grant.stored.export.name if session.is_admitted else None,
+                "login": (channel and channel.attach.method) or None,
                 "connected": channel is not None,
                 "address": channel and channel.address,
                 "host": channel and channel.attach.host,
@@ -304,6 +360,11 @@ class ClientServer:
             "unsent_bytes": sum(channel.queued_bytes for channel in channels),
             **{f"{name}_total": totals[f"{name}_total"] for name in counted},
         }
+
+
+def _key(id_: bytes, grant: Grant) -> bytes:
+    """Returns the key of a session, which only the same client with the same holder can resume."""
+    return hashlib.sha256(id_ + grant.holder.encode()).digest()[: protocol.ID_BYTES]
 
 
 def _traffic(channel: ClientChannel) -> dict[str, int]:

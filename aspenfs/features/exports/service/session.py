@@ -84,27 +84,29 @@ class Session:
     user: ExportUser
     scopes: tuple[Scope, ...]
     paths: Mapping[bytes, ExportPath]  # by id
+    _secrets: SecretsScope
 
     def __init__(self, member: Member, key: bytes, salt: bytes, revision: int) -> None:
         self.member, self.key, self.salt, self.revision = member, key, salt, revision
         self.handles: dict[int, Opened] = {}
         self.open_counts = Counter[int]()  # by number
-        self.is_admitted, self._remote = False, ""
+        self.is_admitted = False
         self._opening = 0  # calls under way that will add a handle
         self._locks: dict[int, Table] = {}  # that it holds, by number; only for their count
         self._lock_count = 0
 
     def admit(self, grant: Grant, remote: str) -> None:
-        """Prepares the session for a new connection from the host `remote`."""
+        """Prepares the session for a new connection from the host `remote`, or for a new token."""
         member, export = self.member, grant.stored.export
         self.grant, self.user = grant, ExportUser(export.uid, export.gid)
         self.paths = {path.id: path for path in export.reachable}
         caller = CallerCredentials(grant.identity.shown, remote=remote, client=grant.client)
-        secrets = SecretsScope(member.secrets.for_client(caller), export, self.user)
-        is_same = self.is_admitted and remote == self._remote  # its drafts stay visible
-        snapshots = SnapshotsScope(member.snapshots, export)
-        self.scopes = member.files, member.kv, self.scopes[SECRETS] if is_same else secrets, snapshots
-        self.is_admitted, self._remote = True, remote
+        if self.is_admitted:  # its drafts stay visible
+            self._secrets.tree.set_client(caller)
+        else:
+            self._secrets = SecretsScope(member.secrets.for_client(caller), export, self.user)
+        self.scopes = member.files, member.kv, self._secrets, SnapshotsScope(member.snapshots, export)
+        self.is_admitted = True
 
     def owner_of(self, owner: int) -> int:
         """Returns the member's id for a lock owner of the client's kernel."""

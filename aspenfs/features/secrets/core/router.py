@@ -252,6 +252,13 @@ class SecretsCore:
             entry.add(token=identity.token)
             return Authorizer(identity, await opened.policies.acl(identity))
 
+    async def revoke_own(self, identity: CallerIdentity) -> None:
+        """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""
+        opened, update = self.opened(), SecretsOperation.UPDATE
+        path = (await opened.path_hashes.load())("auth/token/revoke-self")
+        with self._entry(CallerCredentials(remote=identity.remote), update, path, identity.token):
+            await opened.tokens.handle(SecretsRequest(update, "revoke-self", {}, identity))
+
 
 def _unwrapped(response: SecretsResponse, wrap_ttl_s: int) -> SecretsResponse:
     """Returns a response that cannot be wrapped, adding a warning if the caller requested wrapping."""
@@ -297,6 +304,12 @@ class Authorizer:
     async def request(self, operation: SecretsOperation, path: str, data: JSON = NO_DATA) -> SecretsResponse:
         """Sends a request through `SecretsCore.request` as this caller, so its current policies apply."""
         return await self._send(operation, path, data)
+
+    def through(
+        self, send: Callable[[SecretsOperation, str, JSON], Awaitable[SecretsResponse]]
+    ) -> "Authorizer":
+        """Returns the same caller, whose requests go to `send`."""
+        return Authorizer(self.identity, self._acl, self.record, send)
 
     def may(self, operation: SecretsOperation, path: str, data: JSON | None = None) -> bool:
         return self._acl.allows(operation, path, _as_known(operation, data))

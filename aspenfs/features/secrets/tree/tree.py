@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.policy import Acl
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
+from aspenfs.features.secrets.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.features.secrets.core.revision_cache import RevisionCache
 from aspenfs.features.secrets.core.router import (
     Authorizer,
@@ -101,6 +102,14 @@ class SecretsTree(Tree):
         makes = {key: make for key, make in self._makes.items() if key in (("", "kv"), ("", "kv-v1"))}
         return SecretsTree(self.core, makes, self._usage, client=client)
 
+    def set_client(self, client: CallerCredentials) -> None:
+        """Replaces the token or address of a client's tree, also for its open files."""
+        self._client = client
+
+    async def _request_as_client(self, operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:
+        assert self._client is not None
+        return await self.core.request(self._client, operation, path, data, barrier=False)
+
     def inode_at(self, place: UserPath) -> int:
         """Returns the inode of a path without looking at what is there; `describe` is its inverse."""
         return self._inodes.number(place)
@@ -121,7 +130,8 @@ class SecretsTree(Tree):
         caller = self._client or CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)
         if area is self._system:
             return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
-        return area, await self.core.authorizer(caller), below
+        authorizer = await self.core.authorizer(caller)
+        return area, authorizer.through(self._request_as_client) if self._client else authorizer, below
 
     async def _area(self, path: str) -> tuple[EngineView, str]:
         """Returns the view for `path` and the path relative to it. Raises Sealed, or NotFound if no mount

@@ -44,7 +44,11 @@ WHOLE = [
     (1, name, arguments, () if name == protocol.LOCK_WAIT else ((1, NAME, 2),))
     for name, arguments in CALLS.items()
 ]
-GREETING = protocol.MAGIC, (protocol.VERSION,), bytes(protocol.ID_BYTES), "token", "export", "host", "0.3.0"
+GREETING = (
+    protocol.MAGIC,
+    (protocol.VERSION,),
+    *protocol.Attach(bytes(16), "token", "export", "host", "0.3.0"),
+)
 
 
 def decode(payload: bytes) -> protocol.WireCall:
@@ -93,5 +97,7 @@ def test_damaged_frames_raise_nothing_but_a_refusal() -> None:
 
 
 def test_the_words_of_a_greeting_cannot_forge_lines_or_steer_a_terminal() -> None:
-    attach = protocol.check_attach((*GREETING[:5], "a\n\x1b[2J b", "x" * 1000, "of a later release"))
+    attach = protocol.check_attach(
+        (*GREETING[:5], "a\n\x1b[2J b", "x" * 1000, "", (), b"", "of a later release")
+    )
     assert (attach.host, attach.release) == ("a??[2J?b", "x" * 64)

@@ -272,6 +272,10 @@ class Tokens:
             raise errors.AccessDenied("bad token")
         return found
 
+    async def own(self, caller: CallerIdentity) -> Token:
+        """Returns the caller's own token. Raises AccessDenied like `_own`."""
+        return (await self._own(caller)).token
+
     async def _named(self, data: JSON) -> tuple[StoredToken | None, str]:
         shown = clean(fields.text(data, "token", ""))
         if not shown:

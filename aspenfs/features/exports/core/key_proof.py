@@ -1,0 +1,54 @@
+"""Proves that a client has the key of its certificate, by a signature that holds for one TLS connection.
+
+The members' port takes a certificate in the handshake as a node's, so a client shows its own afterwards.
+Import this module late: it loads an X.509 library.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+
+from aspenfs import errors
+
+_CONTEXT: Final = b"aspenfs client login 1\0"
+_RSA_BITS_MAX: Final = 8192  # which bounds the time of a verification
+_PSS: Final = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.DIGEST_LENGTH)
+
+
+def sign(certificates: bytes, key: bytes, binding: bytes) -> tuple[tuple[bytes, ...], bytes]:
+    """Returns a PEM chain in DER, and the signature of `binding` by a PEM key. Raises InvalidArgument."""
+    try:
+        chain = x509.load_pem_x509_certificates(certificates)
+        private: Any = serialization.load_pem_private_key(key, None)
+        if private.public_key() != chain[0].public_key():
+            raise errors.InvalidArgument("the key is not that of the first certificate")
+        signature = private.sign(_CONTEXT + binding, *_scheme(private.public_key()))
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise errors.InvalidArgument(
+            "the certificate and its key must be PEM, without a password: RSA, ECDSA or Ed25519"
+        ) from None
+    return tuple(one.public_bytes(serialization.Encoding.DER) for one in chain), signature
+
+
+def is_proven(chain: Sequence[bytes], signature: bytes, binding: bytes) -> bool:
+    """Whether the key of the first certificate has signed `binding`."""
+    try:
+        public: Any = x509.load_der_x509_certificate(chain[0]).public_key()
+        public.verify(signature, _CONTEXT + binding, *_scheme(public))
+    except (ValueError, UnsupportedAlgorithm, InvalidSignature, x509.InvalidVersion, AttributeError):
+        return False
+    return True
+
+
+def _scheme(public: Any) -> tuple[Any, ...]:
+    if isinstance(public, rsa.RSAPublicKey) and public.key_size <= _RSA_BITS_MAX:
+        return _PSS, hashes.SHA256()
+    if isinstance(public, ec.EllipticCurvePublicKey):
+        return (ec.ECDSA(hashes.SHA256()),)
+    if isinstance(public, ed25519.Ed25519PublicKey):
+        return ()
+    raise ValueError("an unsupported kind of key")

@@ -1,0 +1,165 @@
+"""Client mounts that log in, and `aspen login` on a host without a daemon. All share one member."""
+
+import fcntl
+import json
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from aspenfs import errors
+from tests.mount.clients import ClientHost, make_export, open_secrets
+from tests.mount.clusters import WAIT_S, Cluster
+from tests.mount.mounting import BIN, wait_for
+from tests.mount.smart_http import Server
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+
+PERSON = """
+path "secret/*" { capabilities = ["create", "read", "update", "delete", "list"] }
+path "secret/data/closed" { capabilities = ["deny"] }
+path "forge/*" { capabilities = ["read"] }
+"""
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Server]:
+    with Cluster(1, network=Loopback(1)) as cluster:
+        server = Server(cluster[1])
+        cluster[1].options = server.options
+        open_secrets(cluster.start())
+        cluster[1].sh("mkdir files/work")
+        make_export(cluster[1], "work", "files/work", "secrets/secret/work")
+        server.write("sys/auth/approle", type="approle")
+        server.write("sys/policies/acl/person", policy=PERSON)
+        yield server
+
+
+@pytest.fixture
+def server(shared):
+    shared.mount.extend()
+    return shared
+
+
+@pytest.fixture
+def host(server) -> Iterator[ClientHost]:
+    with closing(ClientHost(1, server.mount.network)) as host:
+        host.extra |= {"HOME": str(host.base), "XDG_CONFIG_HOME": str(host.base / ".config")}
+        yield host
+
+
+def approle(server, name: str, **settings) -> str:
+    """Makes a role whose role ID is its name, and returns a secret ID."""
+    server.write(f"auth/approle/role/{name}", role_id=name, **settings)
+    return server.write(f"auth/approle/role/{name}/secret-id")["data"]["secret_id"]
+
+
+def tokens(server, path: str) -> list[str]:
+    """Returns the accessors of the valid tokens from logins at `path`."""
+    found = []
+    for one in server.call("secrets.request", operation="list", path="auth/token/accessors")["data"]["keys"]:
+        with suppress(errors.InvalidArgument):
+            if (
+                server.write("auth/token/lookup-accessor", accessor=one)["data"]["path"]
+                == f"auth/{path}/login"
+            ):
+                found.append(one)
+    return found
+
+
+def line(server, export: str = "work") -> list[str]:
+    return ["--line", server.call("export.line", name=export)["line"]]
+
+
+def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
+    member, proof = server.mount, host.base / "proof"
+    settings = {"token_policies": ["export-work"], "token_no_default_policy": True}
+    proof.write_text(approle(server, "job", token_explicit_max_ttl=4, **settings) + "\n")
+    host.attach("", *line(server), "--method", "approle", "--role", "job", "--proof-file", str(proof))
+    assert proof.read_text().strip() not in Path(host.credentials_file).read_text()
+
+    def is_locked() -> bool:
+        return member.sh("flock -n files/work/f true || echo locked") == "locked\n"
+
+    with open(host.mountpoint / "files/work/f", "wb", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        (session,) = server.call("client.list")["sessions"]
+        assert (session["login"], "job" in session["client"]) == ("approle", True)
+        with open(host.mountpoint / "secrets/secret/work/s", "wb", buffering=0) as secret:
+            (first,) = tokens(server, "approle")
+            proof.write_text(approle(server, "job", token_explicit_max_ttl=0))
+            assert wait_for(lambda: first not in tokens(server, "approle"), WAIT_S)
+            secret.write(b"after the first token")
+        assert member.sh("cat secrets/secret/work/s") == "after the first token"
+        assert host.call("status")["figures"]["connections_total"] == 1
+
+        good = proof.read_text()
+        proof.write_text("wrong")
+        (second,) = tokens(server, "approle")
+        server.write("auth/token/revoke-accessor", accessor=second)
+        assert wait_for(
+            lambda: "the login at auth/approle fails" in str(host.call("status")["problems"]), WAIT_S
+        )
+        assert "Permission denied" in host.sh("cat secrets/secret/work/s 2>&1", check=False)
+        proof.write_text(good)
+        host.wait_connected()
+        file.write(b"still open")
+        os.fsync(file.fileno())
+        assert is_locked()
+    assert [one["id"] for one in server.call("client.list")["sessions"]] == [session["id"]]
+
+    third = tokens(server, "approle")
+    host.restart()
+    host.wait_connected()
+    assert tokens(server, "approle") == third != []
+    host.stop()
+    assert wait_for(lambda: not tokens(server, "approle"), WAIT_S)
+
+
+def test_a_login_without_the_right_to_the_export_leaves_no_token_and_no_file(server, host):
+    attach = "attach", str(host.mountpoint), "--file", host.credentials_file, "-o", f"state_dir={host.state}"
+    secret_id = approle(server, "other", token_policies=["person"]).encode()
+    said = host.refused(*attach, *line(server), "--method", "approle", "--role", "other", stdin=secret_id)
+    assert "needs the policy export-work" in said
+    assert not tokens(server, "approle")
+    assert not os.path.exists(host.credentials_file)
+
+
+def test_a_person_logs_in_for_secrets_and_for_git(server, host):
+    address, saved = f"localhost:{server.port}", host.base / ".config/aspenfs/logins.json"
+    secret_id = approle(server, "person", token_policies=["person"], token_ttl=3600).encode()
+    login = "login", address, "--method", "approle", "--role", "person"
+    assert "--ca-cert" in host.refused(*login, stdin=secret_id)
+    host.extra["PATH"] = f"{BIN}:{os.environ['PATH']}"
+    assert b"policies: default, person" in host.aspen(
+        *login, "--ca-cert", server.certificate, "--git", stdin=secret_id
+    )
+    assert saved.stat().st_mode & 0o777 == 0o600
+
+    content = json.loads(saved.read_text())
+    entry = content["logins"][f"https://{address}"]
+    entry["renews_at_s"] = time.time()
+    saved.write_text(json.dumps(content))
+    assert host.aspen("secrets", "put", "secret/a/b", "value=1") == b"version 1\n"
+    assert "last_renewal" in server.write("auth/token/lookup", token=entry["token"])["data"]
+    assert host.aspen("secrets", "get", "secret/a/b", "--field", "value") == b"1\n"
+    assert host.aspen("secrets", "ls", "secret/a") == b"b\n"
+    assert "no such secret" in host.refused("secrets", "get", "secret/a/absent")
+    assert "aspen login" not in host.refused("secrets", "get", "secret/closed")
+    assert "no daemon answers" in host.refused("secrets", "unseal")
+
+    clone = "env", "-u", "GIT_SSL_CAINFO", "git", "ls-remote", server.url(server.create(readers=["*"]))
+    host.run(*clone)
+    for other in (f"https\nhost=localhost:{server.port + 1}", f"http\nhost={address}"):
+        assert not host.aspen("git-credential", "get", stdin=f"protocol={other}\n".encode())
+
+    host.aspen("logout")
+    assert not tokens(server, "approle")
+    assert entry["token"] not in saved.read_text()
+    assert b"run `aspen login" in host.run(*clone, check=False).stderr
+    saved.write_text(json.dumps(content))
+    assert "run `aspen login" in host.refused("secrets", "get", "secret/a/b")
