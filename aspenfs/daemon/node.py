@@ -211,7 +211,7 @@ class Node:
             ),
             filesystem,
         )
-        self.front = HttpServer(trees.routes)
+        self.front = HttpServer(trees.routes, wants_certificates=trees.wants_certificates)
 
         cluster.health_checks.add(
             self.losses.problems, self.chunks_control.problems, cluster.acl_problems, trees.problems

@@ -101,6 +101,13 @@ class Trees:
             if record.fallback_route is not None
         ]
 
+    async def wants_certificates(self) -> bool:
+        """Returns whether some feature has a use for the certificates of HTTPS clients."""
+        for record, _, part in self._parts:
+            if record.wants_certificates is not None and await record.wants_certificates(part):
+                return True
+        return False
+
     def figures(self) -> Mapping[str, int]:
         return {
             f"{record.metric_prefix or record.name}_{name}": figure

@@ -63,6 +63,7 @@ class Feature:
     `commands`: sub-commands of `aspen`, as in `cli/aspen.py`: name -> (module, attribute, short help).
     `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
     `fallback_route`: is tried after the routes of all features.
+    `wants_certificates`: whether the HTTPS address should now request certificates from its clients.
     `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
     `drain`: finishes the requests of other hosts, before any feature ends; it gets `hands_over` too.
     `end`: work that is left then. `hand_over`: is called in place of `end` when the mount goes on under a
@@ -83,6 +84,7 @@ class Feature:
     control: Callable[[Resources, Any], Mapping[str, Command]] | None = None
     routes: Callable[[Resources, Any], Sequence[BaseRoute]] | None = None
     fallback_route: Callable[[Resources], BaseRoute] | None = None
+    wants_certificates: Callable[[Any], Awaitable[bool]] | None = None
     begin: Callable[[Resources, Any], Awaitable[None]] | None = None
     run: Callable[[Resources, Any], Awaitable[None]] | None = None
     drain: Callable[[Any, bool], Awaitable[None]] | None = None

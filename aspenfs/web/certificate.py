@@ -6,7 +6,8 @@ The certificates that nodes use between themselves are in `cluster/peers/`.
 import logging
 import os
 import ssl
-from typing import Final
+from pathlib import Path
+from typing import Final, cast
 
 import trio
 
@@ -28,7 +29,21 @@ class ReloadingCertificate:
         """Loads both files. Raises InvalidArgument if one cannot be read or they do not match."""
         self._files = certificate, key
         self._mark = self._stat_files()
-        self.context = self._load()
+        self.context, self._pems = self._load()
+        self._requesting: tuple[ssl.SSLContext, ssl.SSLContext] | None = None  # `context`, and its sibling
+        self._building = trio.Lock()
+
+    async def requesting_context(self) -> ssl.SSLContext:
+        """Returns a context like `context` that also requests a certificate from the client."""
+        async with self._building:
+            plain = self.context
+            if self._requesting is None or self._requesting[0] is not plain:
+                try:
+                    self._requesting = plain, await trio.to_thread.run_sync(_requesting, *self._pems)
+                except InvalidArgument as error:
+                    log.warning("http: clients cannot log in by certificate: %s", error)
+                    self._requesting = plain, plain
+            return self._requesting[1]
 
     async def follow(self, period_s: float = HTTP_CERTIFICATE_CHECK_S) -> None:
         """Polls the files and reloads them after a change, until cancelled. Invalid files are logged and the
@@ -53,7 +68,7 @@ class ReloadingCertificate:
 
     async def _reload_context(self) -> None:
         try:
-            self.context = await trio.to_thread.run_sync(self._load, abandon_on_cancel=True)
+            self.context, self._pems = await trio.to_thread.run_sync(self._load, abandon_on_cancel=True)
             log.info("http: took up the new certificate file=%s", self._files[0])
         except InvalidArgument as error:
             log.warning("http: goes on with the former certificate: %s", error)
@@ -68,13 +83,15 @@ class ReloadingCertificate:
             found.append((status.st_ino, status.st_size, status.st_mtime_ns))
         return tuple(found)
 
-    def _load(self) -> ssl.SSLContext:
+    def _load(self) -> tuple[ssl.SSLContext, tuple[bytes, bytes]]:
+        """Returns a new context, and the contents of both files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
         certificate, key = self._files
         try:
             context.load_cert_chain(certificate, key, _NO_PASSWORD)
+            return context, (Path(certificate).read_bytes(), Path(key).read_bytes())
         except ssl.SSLError as error:
             cause = (
                 "does not belong to this key" if error.reason == "KEY_VALUES_MISMATCH" else "cannot be read"
@@ -84,4 +101,9 @@ class ReloadingCertificate:
             ) from None
         except OSError as error:
             raise InvalidArgument(f"{certificate}, {key}: {error.strerror}") from None
-        return context
+
+
+def _requesting(chain_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
+    from aspenfs.web.client_certificates import RequestingContext
+
+    return cast(ssl.SSLContext, RequestingContext(chain_pem, key_pem))

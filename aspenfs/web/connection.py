@@ -10,7 +10,7 @@ import ssl
 import termios
 from contextlib import suppress
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import trio
 
@@ -30,13 +30,14 @@ _ZERO: Final = bytes(4)  # an int, for ioctl(2)
 
 class HttpPeer(NamedTuple):
     """A client's identity: the kernel's `uid`, `gid` and `pid` on a unix socket, or the `remote` IP address
-    on TCP.
+    on TCP. `certificates` are in DER, and not verified; TLS has proved that it has the key of the first.
     """
 
     remote: str = ""
     uid: int | None = None
     gid: int | None = None
     pid: int | None = None
+    certificates: tuple[bytes, ...] = ()
 
 
 class _Transport(trio.abc.Stream):
@@ -116,6 +117,7 @@ class HttpConnection:
         with trio.move_on_after(HTTP_HANDSHAKE_S):
             await stream.do_handshake()
             self._stream, self.is_secured = stream, True
+            self.peer = self.peer._replace(certificates=cast(tuple[bytes, ...], stream.getpeercert() or ()))
             self.expect_request()
             return
         raise trio.BrokenResourceError("no handshake")

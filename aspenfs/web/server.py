@@ -10,7 +10,7 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -42,12 +42,16 @@ _BACKLOG: Final = 0xFFFF  # as trio's for TCP; the kernel lowers it to net.core.
 
 class HttpServer:
     """The daemon's HTTP server. `routes` is called once, at the first connection, and in a thread because its
-    imports are slow.
+    imports are slow. `wants_certificates` tells before each TLS handshake whether to request the client's.
     """
 
     def __init__(
-        self, routes: Callable[[], Sequence["BaseRoute"]], connections_max: int = HTTP_CONNECTIONS_MAX
+        self,
+        routes: Callable[[], Sequence["BaseRoute"]],
+        connections_max: int = HTTP_CONNECTIONS_MAX,
+        wants_certificates: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
+        self._wants_certificates = wants_certificates
         self._routes, self._connections_max = routes, connections_max
         self._addresses: list[ConnectionLimiter] = []
         self._worker: Worker | None = None
@@ -154,7 +158,10 @@ class HttpServer:
     ) -> None:
         try:
             if certificate is not None:
-                await client.secure(certificate.context)
+                requests = self._wants_certificates is not None and await self._wants_certificates()
+                await client.secure(
+                    await certificate.requesting_context() if requests else certificate.context
+                )
             await (self._worker or await self._load()).serve(client, connections)
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
             pass  # it went away

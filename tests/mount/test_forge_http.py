@@ -8,8 +8,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from http.client import IncompleteRead
 from pathlib import Path
+from typing import Any
 
 import pytest
+import requests
 
 from aspenfs.features.forge.core.pkt_line import FLUSH, NO_OBJECT, line
 from tests.features.forge.gits import commit, git, make, run
@@ -18,6 +20,7 @@ from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import ProxyNetwork
 from tests.mount.smart_http import Server
 from tests.sizes import sized
+from tests.web.test_certificate import make as make_certificate
 
 FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
 PROTECTED = [{"refs": "refs/heads/main", "fast_forward": True}]
@@ -305,6 +308,30 @@ def test_the_command_makes_a_token_that_is_logged_by_its_accessor(server: Server
     assert made["token"] not in reflog
     server.write("auth/token/revoke-accessor", accessor=made["accessor"])
     assert "revoked" in server.git(work, "ls-remote", server.url(name, made["token"]), fails=True)
+
+
+def test_a_client_certificate_logs_in_and_an_unknown_one_does_not_disturb_git(
+    server: Server, ann: str, work: Path
+) -> None:
+    own, other = work.parent / "own", work.parent / "other"
+    for path in own, other:
+        make_certificate(path, path.name)
+
+    def login(path: Path | None) -> Any:
+        files = path and (f"{path}.crt", f"{path}.key")
+        url = f"https://localhost:{server.port}/v1/auth/cert/login"
+        return requests.post(url, verify=server.certificate, cert=files, timeout=60)
+
+    server.write("sys/auth/cert", type="cert")
+    server.write("auth/cert/certs/own", certificate=own.with_suffix(".crt").read_text())
+    assert login(own).json()["auth"]["metadata"]["common_name"] == "own"
+    assert login(other).status_code == 400
+    assert login(None).headers["connection"] == "close"  # the next connection may be asked for one
+    url = server.url(server.create(), ann)
+    commit(work, "long", os.urandom(200_000).hex())
+    server.git(work, "-c", f"http.sslCert={other}.crt", "-c", f"http.sslKey={other}.key", "push", url, "main")
+    server.git(work.parent, "clone", url, "copy")
+    server.call("secrets.request", operation="delete", path="sys/auth/cert", data={})
 
 
 def test_sealed_secrets_are_named_as_the_cause(

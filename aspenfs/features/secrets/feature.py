@@ -186,6 +186,14 @@ def _routes(resources: Resources, tree: SecretsTree) -> Sequence[BaseRoute]:
     return vault.routes(tree.core)
 
 
+async def _wants_certificates(tree: SecretsTree) -> bool:
+    """Returns whether this node knows of a mount of the cert method."""
+    try:
+        return any(mount.type == "cert" for mount in (await tree.core.opened().mounts.table()).values())
+    except errors.AspenError:  # sealed, above all
+        return False
+
+
 def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
     from aspenfs.features.secrets.service.events import decoder
 
@@ -217,4 +225,5 @@ FEATURE: Final = Feature(
     figures=_figures,
     monitor=_monitor,
     routes=_routes,
+    wants_certificates=_wants_certificates,
 )

@@ -82,6 +82,8 @@ class VaultApi:
         except Exception:
             log.exception("http: a request to Vault's API failed method=%s", scope["method"])
             answer = envelope.of_refusal(500, "the daemon failed at this request; its log has the cause")
+        if answer.status_code >= 400 and scope["raw_path"].endswith(b"/login") and _lacks_certificate(scope):
+            answer.headers["connection"] = "close"
         await answer(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive) -> HTTPResponse:
@@ -235,8 +237,21 @@ def _credentials(scope: Scope, headers: Headers) -> CallerCredentials:
         token = rest.strip() if scheme.lower() == "bearer" else ""
     peer = client_of(scope).peer
     return CallerCredentials(
-        token=token or None, uid=peer.uid, gid=peer.gid, pid=peer.pid, remote=peer.remote
+        token=token or None,
+        uid=peer.uid,
+        gid=peer.gid,
+        pid=peer.pid,
+        remote=peer.remote,
+        certificates=peer.certificates,
     )
+
+
+def _lacks_certificate(scope: Scope) -> bool:
+    """Returns whether this is a TLS connection without a client certificate.
+
+    None is requested while the node is sealed, so a client that repeats its login needs a new connection.
+    """
+    return scope.get("scheme") == "https" and not client_of(scope).peer.certificates
 
 
 def _wrap_ttl_s(headers: Headers) -> int:

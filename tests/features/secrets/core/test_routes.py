@@ -152,7 +152,7 @@ def test_the_routes_without_a_token_and_those_with_sudo_are_the_intended_ones():
         return " ".join(sorted({re.sub(r"/\{.*?\}", "/*", route.path) for route in chosen}))
 
     assert named(route for route in ROUTES if route.is_open) == (
-        "auth/approle/login auth/userpass/login/* "
+        "auth/approle/login auth/cert/login auth/userpass/login/* "
         "sys/generate-root/attempt sys/generate-root/update sys/health sys/init "
         "sys/leader sys/rekey/init sys/rekey/undo sys/rekey/update sys/rekey/verify sys/seal-status "
         "sys/unseal sys/wrapping/lookup sys/wrapping/rewrap sys/wrapping/unwrap"

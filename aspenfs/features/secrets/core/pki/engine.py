@@ -204,7 +204,7 @@ class PkiEngine:
         work: Executor = run_inline,
         tuned: Callable[[], Tuning] = Tuning,
     ) -> None:
-        self._mount = PkiMount(storage, clock, entropy, work, tuned)
+        self.mount = PkiMount(storage, clock, entropy, work, tuned)
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         found = ROUTES.find(request.path, request.operation)
@@ -217,12 +217,12 @@ class PkiEngine:
             verb = (
                 SecretsOperation.UPDATE if checked.operation is SecretsOperation.CREATE else checked.operation
             )
-            return await route.answers[verb](self._mount, checked, *parameters.values())
+            return await route.answers[verb](self.mount, checked, *parameters.values())
 
         try:
             return await found.answer(request, answer)
         except errors.Sealed:
-            self._mount.forget()
+            self.mount.forget()
             raise
 
     async def exists(self, path: str) -> bool:
@@ -240,4 +240,4 @@ class PkiEngine:
         return found is not None and found.route.sudo
 
     async def tidy(self, now_ns: int) -> None:
-        await tidy.run_if_due(self._mount)
+        await tidy.run_if_due(self.mount)

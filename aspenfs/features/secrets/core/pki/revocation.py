@@ -113,6 +113,18 @@ async def status(mount: PkiMount, serial: str) -> RevocationRecord | None:
     return RevocationRecord.unpacked(entry.value) if entry is not None else None
 
 
+async def is_revoked(mount: PkiMount, certificate: x509.Certificate) -> bool:
+    """Returns whether this mount has revoked a certificate, which any authority may have issued."""
+    authority, signed = await mount.authority(), certificate.tbs_certificate_bytes
+    revoked = [authority.certificate(one) for one in authority.state.issuers.values() if one.revoked_s]
+    if any(one.tbs_certificate_bytes == signed for one in revoked):
+        return True
+    serial = certificate.serial_number
+    found = await status(mount, serial_path(serial)) if serial >= 0 else None
+    # Authorities that count from 1 share their serial numbers; a long one is random.
+    return found is not None and (serial >= 1 << 64 or found.signer == signer_of(authority, certificate))
+
+
 async def record(mount: PkiMount, serial: str, signer: str, rows: Rows) -> RevocationRecord:
     """Commits a revocation together with `rows`, and returns it. If the serial is already revoked, returns
     that record.

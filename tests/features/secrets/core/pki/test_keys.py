@@ -41,4 +41,4 @@ async def test_a_sealed_engine_drops_the_keys_that_it_has_parsed() -> None:
     await place.write("issue/web", common_name="a.example.com")
     with patch.object(place.bench.storage, "stat", side_effect=errors.Sealed), pytest.raises(errors.Sealed):
         await place.write("issue/web", common_name="a.example.com")
-    assert not place.engine._mount._authority.state.keys
+    assert not place.engine.mount._authority.state.keys

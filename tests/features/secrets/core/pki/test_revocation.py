@@ -158,7 +158,7 @@ def test_a_crl_that_is_encoded_in_several_pieces_is_whole() -> None:
         root = certificate((await place.with_root())["certificate"])
         signer = signer_id(root.subject, key_identifier(root))
         for plain in range(1, 11_001):
-            await revocation.record(place.engine._mount, serial_path(plain), signer, {})
+            await revocation.record(place.engine.mount, serial_path(plain), signer, {})
         found = x509.load_der_x509_crl(await place.body("crl"))
         assert {one.serial_number for one in found} == set(range(1, 11_001))
         assert found.is_signature_valid(root.public_key())  # type: ignore[arg-type]  # that of a root
@@ -286,7 +286,7 @@ def test_a_serial_number_that_another_node_has_used_is_not_used_again() -> None:
         await place.with_root()
         _, first = await issued(place)
         numbers = iter([first, first, 4711])
-        place.engine._mount.new_serial = lambda: next(numbers)  # type: ignore[method-assign]
+        place.engine.mount.new_serial = lambda: next(numbers)  # type: ignore[method-assign]
         _, second = await issued(place)
         assert second == 4711
 

@@ -1,0 +1,93 @@
+"""Finds out whether a chain is revoked: by any PKI mount of this cluster, or by a CRL below `crls/`.
+
+crl/NAME        the serial numbers of an uploaded CRL, in decimal with spaces between them
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from cryptography import x509
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.auth import names
+from aspenfs.features.secrets.core.auth.cert.chains import CERTIFICATES_MAX, Chain
+from aspenfs.features.secrets.core.auth.method import MethodContext
+from aspenfs.features.secrets.core.pki import PkiEngine, pem, revocation
+from aspenfs.features.secrets.core.pki.authority import has_signed
+from aspenfs.features.secrets.core.pki.mount import PkiMount
+from aspenfs.features.secrets.core.request import DONE, SecretsOperation, SecretsRequest, SecretsResponse
+
+
+class Revocations:
+    """The CRLs of one mount of the cert method, and its view of the PKI mounts."""
+
+    def __init__(self, context: MethodContext) -> None:
+        self._context, self._storage = context, context.storage
+
+    async def has(self, path: Chain) -> bool:
+        """Returns whether a certificate of a verified path, or an authority above it, is revoked."""
+        serials = [b" %d " % one.serial_number for one in path]
+        for row in self._storage.walk("crl/"):
+            entry = await self._storage.get(row)
+            if entry is not None and any(serial in entry.value for serial in serials):
+                return True
+        mounts = self._context.mounts
+        engines = [mounts.engine(one) for one in (await mounts.table()).values() if one.type == "pki"]
+        pkis = [engine.mount for engine in engines if isinstance(engine, PkiEngine)]
+        for certificate in path[:-1]:
+            if await _is_revoked(pkis, certificate):
+                return True
+        return await _is_revoked_upward(pkis, path[-1:])
+
+    async def handle(self, name: str, request: SecretsRequest) -> SecretsResponse:
+        """Handles `crls` and `crls/NAME`."""
+        row = f"crl/{name}"
+        if request.operation is SecretsOperation.LIST:
+            return names.listed(self._storage.names("crl/"))
+        if request.operation is SecretsOperation.UPDATE:
+            names.checked(name, "name")
+            serials = await self._context.work(partial(_serials, fields.text(request.data, "crl")))
+            await self._storage.commit({row: serials})
+            return DONE
+        entry = await self._storage.get(row)
+        if entry is None:
+            raise errors.InvalidArgument(f"no such CRL {name[:128]}")
+        if request.operation is SecretsOperation.DELETE:
+            await self._storage.commit({row: None})
+            return DONE
+        return SecretsResponse(
+            data={"cdp": None, "serials": {one: {} for one in entry.value.decode().split()}}
+        )
+
+
+def _serials(text: str) -> bytes:
+    """Returns the row for CRLs in PEM. As in Vault, their signatures and times are not checked."""
+    try:
+        crls = [x509.load_der_x509_crl(block.der) for block in pem.blocks(text, "crl")]
+        return b" %b " % b" ".join(b"%d" % one.serial_number for crl in crls for one in crl)
+    except (ValueError, x509.InvalidVersion):
+        raise errors.InvalidArgument("crl: is not a CRL in PEM") from None
+
+
+async def _is_revoked(pkis: Sequence[PkiMount], certificate: x509.Certificate) -> bool:
+    for pki in pkis:
+        if await revocation.is_revoked(pki, certificate):
+            return True
+    return False
+
+
+async def _is_revoked_upward(pkis: Sequence[PkiMount], path: Chain) -> bool:
+    """Returns whether the last of `path` is revoked, or each certificate that the mounts have of its signer.
+
+    A role may trust a certificate whose own issuer is in no chain that a client shows.
+    """
+    last = path[-1]
+    if await _is_revoked(pkis, last):
+        return True
+    if len(path) > CERTIFICATES_MAX or has_signed(last, last):
+        return False
+    authorities = [await pki.authority() for pki in pkis]
+    known = {one.certificate(issuer) for one in authorities for issuer in one.state.issuers.values()}
+    signers = [one for one in known if one not in path and has_signed(one, last)]
+    return bool(signers) and all([await _is_revoked_upward(pkis, [*path, one]) for one in signers])
