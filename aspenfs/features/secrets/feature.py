@@ -35,6 +35,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.features.secrets.core.seal.state import Seal
     from aspenfs.features.secrets.core.system.status import NodeDescription
     from aspenfs.features.secrets.service.audit.trail import DIRECTORY, AuditTrail
+    from aspenfs.features.secrets.service.fetch import HttpFetch
     from aspenfs.features.secrets.service.keyholder.client import KeyProcess
     from aspenfs.features.secrets.service.login_work import LoginWork
     from aspenfs.features.secrets.tree.kv import KvSecretsView
@@ -68,6 +69,7 @@ def _make(resources: Resources) -> SecretsTree:
         trail,
         node,
         resources.mount.table("secrets"),
+        fetch=HttpFetch(),
         login_work=LoginWork(),
     )
     if core.seal.was_open:

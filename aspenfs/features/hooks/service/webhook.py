@@ -29,10 +29,10 @@ from aspenfs.features.hooks.core.declaration import DEAD_ON, Url
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import forward, host_file
 from aspenfs.host.retry_after import retry_after_s
+from aspenfs.web.client import final_response, next_event
 
 _KEY_PREFIX: Final = "whsec_"
 _BODY_S: Final = 2.0  # for the text of a refusal
-_INTERIM_MAX: Final = 8  # answers with a status 1xx
 _CONTEXTS_MAX: Final = 16  # each holds the host's CAs, about 1 MB
 _HIDDEN: Final = "the secret URL"
 
@@ -173,7 +173,7 @@ async def _post(
     peer = h11.Connection(h11.CLIENT)
     head = h11.Request(method="POST", target=target, headers=list(headers.items()))
     await stream.send_all(peer.send(head) + peer.send(h11.Data(body)) + peer.send(h11.EndOfMessage()))
-    return await _outcome(endpoint, await _answer(stream, peer), stream, peer)
+    return await _outcome(endpoint, await final_response(stream, peer), stream, peer)
 
 
 async def _tunnel(stream: trio.abc.Stream, route: WebhookRoute, proxy: Url) -> int:
@@ -183,14 +183,7 @@ async def _tunnel(stream: trio.abc.Stream, route: WebhookRoute, proxy: Url) -> i
     peer, headers = h11.Connection(h11.CLIENT), {"host": place, **_basic("proxy-authorization", proxy)}
     head = h11.Request(method="CONNECT", target=place, headers=list(headers.items()))
     await stream.send_all(peer.send(head) + peer.send(h11.EndOfMessage()))
-    return (await _answer(stream, peer)).status_code
-
-
-async def _answer(stream: trio.abc.Stream, peer: h11.Connection) -> h11.Response:
-    for _ in range(_INTERIM_MAX):
-        if isinstance(answer := await _next(stream, peer), h11.Response):
-            return answer
-    raise h11.RemoteProtocolError("no final answer")
+    return (await final_response(stream, peer)).status_code
 
 
 def _without_host(text: str, url: Url) -> str:
@@ -231,12 +224,6 @@ def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> 
     }
 
 
-async def _next(stream: trio.abc.ReceiveStream, peer: h11.Connection) -> object:
-    while (event := peer.next_event()) is h11.NEED_DATA:
-        peer.receive_data(bytes(await stream.receive_some()))
-    return event
-
-
 async def _outcome(
     endpoint: WebhookEndpoint, answer: h11.Response, stream: trio.abc.ReceiveStream, peer: h11.Connection
 ) -> DeliveryOutcome:
@@ -250,7 +237,7 @@ async def _outcome(
         error = f"{refusal.error}: redirects are not followed, change the url"
         return replace(refusal, error=error, output=headers.get(b"location", b""))
     with trio.move_on_after(_BODY_S), contextlib.suppress(trio.BrokenResourceError, h11.RemoteProtocolError):
-        while len(text) < OUTPUT_BYTES_MAX and isinstance(part := await _next(stream, peer), h11.Data):
+        while len(text) < OUTPUT_BYTES_MAX and isinstance(part := await next_event(stream, peer), h11.Data):
             text += part.data
     asked_s = retry_after_s(headers.get(b"retry-after", b"").decode("latin-1"), time.time())
     return replace(refusal, output=text[:OUTPUT_BYTES_MAX], retry_after_s=asked_s)

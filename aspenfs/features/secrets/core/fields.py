@@ -22,7 +22,7 @@ _FALSE: Final = frozenset(("false", "0", "f", "no", "off", ""))
 DURATION_S_MAX: Final = (1 << 63) // 1_000_000_000 - 1  # Go's, 292 years
 
 
-def _invalid_field(name: str, value: object, possible: str) -> errors.InvalidArgument:
+def invalid_field(name: str, value: object, possible: str) -> errors.InvalidArgument:
     """Returns the error for an invalid value. It quotes only short scalars: more could be huge or hold a
     secret.
     """
@@ -44,7 +44,7 @@ def text(data: Mapping[str, Any], name: str, default: str | None = None) -> str:
             raise errors.InvalidArgument(f"missing {name}")
         return default
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise _invalid_field(name, value, "a text")
+        raise invalid_field(name, value, "a text")
     return value if isinstance(value, str) else str(value)
 
 
@@ -58,7 +58,7 @@ def integer(data: Mapping[str, Any], name: str, default: int = 0) -> int:
     except ValueError:
         number = None
     if number is None or abs(number) >= 1 << 63:  # as in Vault, and in what is stored
-        raise _invalid_field(name, value, "a whole number")
+        raise invalid_field(name, value, "a whole number")
     return number
 
 
@@ -71,7 +71,7 @@ def boolean(data: Mapping[str, Any], name: str, default: bool = False) -> bool:
     word = str(value).strip().lower()
     if word in _TRUE or word in _FALSE:
         return word in _TRUE
-    raise _invalid_field(name, value, "true or false")
+    raise invalid_field(name, value, "true or false")
 
 
 def texts(data: Mapping[str, Any], name: str) -> Sequence[str]:
@@ -83,7 +83,7 @@ def texts(data: Mapping[str, Any], name: str) -> Sequence[str]:
         return [part for word in value.split(",") if (part := word.strip())]
     if isinstance(value, list) and all(isinstance(item, str | int) for item in value):
         return [str(item).strip() for item in value]
-    raise _invalid_field(name, value, "a list of texts")
+    raise invalid_field(name, value, "a list of texts")
 
 
 def duration_s(data: Mapping[str, Any], name: str, default: int = 0) -> int:
@@ -95,9 +95,9 @@ def duration_s(data: Mapping[str, Any], name: str, default: int = 0) -> int:
         return default
     seconds = _seconds(value)
     if seconds is None:
-        raise _invalid_field(name, value, "a duration, such as 30m, 1h30m or 86400")
+        raise invalid_field(name, value, "a duration, such as 30m, 1h30m or 86400")
     if not 0 <= seconds <= DURATION_S_MAX:
-        raise _invalid_field(name, value, "a duration from 0 to 292 years")
+        raise invalid_field(name, value, "a duration from 0 to 292 years")
     return seconds
 
 
@@ -138,11 +138,11 @@ def time_ns(data: Mapping[str, Any], name: str) -> int:
         return 0
     found = _TIME.fullmatch(value.strip()) if isinstance(value, str) and len(value) < 64 else None
     if found is None:
-        raise _invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z")
+        raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z")
     try:
         moment = datetime.fromisoformat(found[1] + (found[3] if found[3] not in "zZ" else "+00:00"))
     except ValueError:
-        raise _invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z") from None
+        raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z") from None
     seconds = (moment - _EPOCH) // timedelta(seconds=1)
     return max(seconds * 1_000_000_000 + int((found[2] or "").ljust(9, "0")), 0)  # Go's zero is the year 1
 

@@ -129,6 +129,7 @@ def test_each_route_needs_exactly_its_capability_and_its_sudo(monkeypatch):
         verbs = ("read", "update", "delete", "list")
         without = {word: await secrets.token(rule("*", *set(words) - {word})) for word in (*verbs, "sudo")}
         only = {verb: await secrets.token(rule("*", verb, "sudo")) for verb in verbs}
+        await secrets("update", "auth/jwt/role/r", {"user_claim": "sub", "allowed_redirect_uris": "a"})
         await secrets("update", "auth/unix/users/r", {"uid": 7})
         await secrets("update", "auth/userpass/users/r", {"password": "p"})
         # So that nothing changes during the walk.
@@ -152,7 +153,9 @@ def test_the_routes_without_a_token_and_those_with_sudo_are_the_intended_ones():
         return " ".join(sorted({re.sub(r"/\{.*?\}", "/*", route.path) for route in chosen}))
 
     assert named(route for route in ROUTES if route.is_open) == (
-        "auth/approle/login auth/cert/login auth/userpass/login/* "
+        "auth/approle/login auth/cert/login "
+        "auth/jwt/login auth/jwt/oidc/auth_url auth/jwt/oidc/callback "
+        "auth/userpass/login/* "
         "sys/generate-root/attempt sys/generate-root/update sys/health sys/init "
         "sys/leader sys/rekey/init sys/rekey/undo sys/rekey/update sys/rekey/verify sys/seal-status "
         "sys/unseal sys/wrapping/lookup sys/wrapping/rewrap sys/wrapping/unwrap"

@@ -17,6 +17,7 @@ limits of the mount, and writes the audit record.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
@@ -154,10 +155,21 @@ class Fetch(Protocol):
     ) -> Fetched:
         """Sends a GET, or a POST of `form`, bounded in time and size. Raises Unavailable if that fails."""
 
+    def lock(self) -> AbstractAsyncContextManager[object]:
+        """Returns a new lock, by which logins wait for a fetch that another one has begun."""
 
-async def no_fetch(url: str, **options: object) -> Fetched:
-    """Raises Unavailable: the `Fetch` of a core without a network."""
-    raise errors.Unavailable("this node cannot fetch anything")
+
+class _NoFetch:
+    """The `Fetch` of a core without a network."""
+
+    async def __call__(self, url: str, **options: object) -> Fetched:
+        raise errors.Unavailable("this node cannot fetch anything")
+
+    def lock(self) -> AbstractAsyncContextManager[object]:
+        return nullcontext()
+
+
+no_fetch: Final = _NoFetch()
 
 
 class MethodContext(NamedTuple):

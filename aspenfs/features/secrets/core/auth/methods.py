@@ -5,10 +5,13 @@ from typing import Final
 
 from aspenfs.features.secrets.core.auth import approle, userpass
 from aspenfs.features.secrets.core.auth.cert import method as cert
+from aspenfs.features.secrets.core.auth.jwt import method as jwt
 from aspenfs.features.secrets.core.auth.method import AuthMethodType
 
 METHODS: Final[Mapping[str, AuthMethodType]] = {
     "approle": approle.METHOD,
     "cert": cert.METHOD,
+    "jwt": jwt.METHOD,
+    "oidc": jwt.METHOD,
     "userpass": userpass.METHOD,
 }
