@@ -468,3 +468,31 @@ def test_a_client_learns_and_saves_a_new_ca_and_new_members(own_cluster: Cluster
         assert host.wait_connected(but=first) == second.number
         host.stop()
         assert host.start().sh("echo saved > files/a; cat files/a") == "saved\n"
+
+
+@long
+def test_a_client_that_logs_in_outlasts_its_tokens_restarts_and_its_member(unattached: Scene) -> None:
+    scene = unattached
+
+    def write(path: str, *fields: str) -> bytes:
+        return scene.other.aspen("secrets", "write", path, *fields)
+
+    make_export(scene.other, "jobs")
+    write("sys/auth/approle", "type=approle")
+    write("auth/approle/role/job", "role_id=job", "token_policies=export-jobs", "token_max_ttl=4")
+    secret_id = write("auth/approle/role/job/secret-id", "--field", "secret_id").decode()
+    pinned = [word for one in scene.order for word in ("--address", one.network.advertise(one.number))]
+    line = scene.other.aspen("export", "line", "jobs", *pinned).decode()
+    host = scene.host.attach(secret_id, "--line", line, "--method", "approle", "--role", "job")
+    scene.caller(host).prepare("f = open('files/job', O_RDWR | O_CREAT)", "flock(f, LOCK_EX)")
+
+    def logins() -> int:
+        return (host.state / "daemon.log").read_text().count("logged in")
+
+    for fault in (scene.restart_client, scene.restart, host.crash, scene.kill):
+        assert scene.is_locked("files/job")
+        fault()
+        before = logins()
+        assert wait_for(lambda before=before: logins() > before + 1, WAIT_S)
+    assert host.wait_connected(but=scene.member)
+    assert host.sh("echo on > files/after; cat files/after") == "on\n"

@@ -32,8 +32,6 @@ _EXPORTS, _CLIENTS = "export/", "client/"
 _KEY_BYTES: Final = 32
 _EXPORTS_KEPT: Final = 1_000
 _RENEWED_BELOW: Final = 0.9  # of its TTL; so a token ends about a TTL after its last use
-_RECHECK_NS: Final = 5_000_000_000  # between two checks of a token's certificate
-_TOKENS_KEPT: Final = 2_048
 _READS: Final = ("read", "list")
 _WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
 _UPDATE: Final = SecretsOperation.UPDATE
@@ -69,7 +67,6 @@ class Registry:
     def __init__(self, secrets: SecretsCore) -> None:
         self._secrets = secrets
         self._exports: Lru[str, StoredExport] = Lru(_EXPORTS_KEPT)
-        self._recheck_ns: Lru[str, float] = Lru(_TOKENS_KEPT)  # by token; infinite if it has no certificate
 
     @property
     def is_open(self) -> bool:
@@ -317,22 +314,19 @@ class Registry:
 
     async def check_certificate(self, identity: CallerIdentity) -> None:
         """Raises AccessDenied if a token is from a login by certificate that would not be renewed now, as
-        after the certificate's revocation. A check that has passed counts for some seconds.
+        after the certificate's revocation.
         """
-        now_ns = self._secrets.clock.monotonic_ns()
-        if now_ns < (self._recheck_ns.get(identity.shown) or 0):
-            return
         opened = await self._opened()
         token = await opened.tokens.own(identity)
         found = await opened.mounts.find(token.path)
         if found is None or found[0].type != "cert":
-            self._recheck_ns.keep(identity.shown, float("inf"))
             return
+        if token.kind == "batch":
+            raise errors.AccessDenied("a batch token cannot follow its certificate: set token_type=service")
         try:
             await opened.logins.terms(token, identity)
         except errors.InvalidArgument:
             raise errors.AccessDenied("the certificate is revoked, expired or no longer trusted") from None
-        self._recheck_ns.keep(identity.shown, now_ns + _RECHECK_NS)
 
 
 def _client_row(value: bytes) -> tuple[str, str]:

@@ -47,6 +47,7 @@ log = logging.getLogger(__name__)
 SESSIONS_MAX: Final = 1024  # of one member
 TOKEN_SESSIONS_MAX: Final = 256  # of one holder on one member, so that it cannot lock the others out
 CHECK_S: Final = 2.0  # between two checks of each token
+_CERTIFICATE_S: Final = 5.0  # between two checks of each certificate
 _CUT_OFF_S: Final = 6.0  # without a majority, a member cannot learn of revocations; an election takes less
 _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
 _UNSENT_BYTES: Final = 256 * KIB
@@ -93,6 +94,7 @@ class ClientServer:
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
             self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
+            self._tasks.start_soon(repeat, _CERTIFICATE_S, self._check_certificates)
             await repeat(CHECK_S, self.check_tokens)
 
     # --- admission ---
@@ -229,20 +231,11 @@ class ClientServer:
             await trio.lowlevel.checkpoint()
 
     async def _check_token(self, key: bytes, channel: ClientChannel) -> None:
-        attach, certificates = channel.attach, channel.session.grant.identity.certificates
+        attach = channel.attach
         try:
             grant = await self.registry.check(attach.token, attach.export, channel.address)
-            grant = grant.with_certificates(certificates)
-            await self.registry.check_certificate(grant.identity)
         except errors.AccessDenied as error:
-            if channel.attach is not attach:  # a login has replaced the token meanwhile
-                return
-            self._counts["revoked_total"] += not channel.is_leaving
-            if attach.method:  # the session waits for its next login
-                assert self._tasks is not None
-                self._tasks.start_soon(partial(channel.leave, str(error), returns=True, syncs=True))
-            else:
-                self._evict(channel, str(error), error)
+            self._refuse(channel, attach, error)
         except errors.AspenError as error:
             self._leave(channel, str(error))
         else:
@@ -250,7 +243,30 @@ class ClientServer:
                 self._leave(channel, "the export was changed")
             elif trio.current_time() >= self._renews_at.get(key, float("inf")):
                 assert self._tasks is not None
-                self._tasks.start_soon(self._renew, key, grant)
+                self._tasks.start_soon(self._renew, key, channel.session.grant)
+
+    async def _check_certificates(self) -> None:
+        """Ends the access of revoked certificates. It is slow, and must not delay `check_tokens`."""
+        for channel in list(self._channels.values()):
+            attach = channel.attach
+            try:
+                await self.registry.check_certificate(channel.session.grant.identity)
+            except errors.AccessDenied as error:
+                self._refuse(channel, attach, error)
+            except errors.AspenError as error:
+                log.debug("clients: a certificate is left to the next check: %s", error)
+            await trio.lowlevel.checkpoint()
+
+    def _refuse(self, channel: ClientChannel, attach: Attach, error: errors.AccessDenied) -> None:
+        """Ends a connection because of the token in `attach`, unless a login has replaced that meanwhile."""
+        if channel.attach is not attach:
+            return
+        self._counts["revoked_total"] += not channel.is_leaving
+        if attach.method:  # the session waits for its next login
+            assert self._tasks is not None
+            self._tasks.start_soon(partial(channel.leave, str(error), returns=True, syncs=True))
+        else:
+            self._evict(channel, str(error), error)
 
     async def _renew(self, key: bytes, grant: Grant) -> None:
         if trio.current_time() < self._renews_at.get(key, float("inf")):
