@@ -25,6 +25,7 @@ DEBIAN_DEV=(
     "gnupg          command -v gpg-agent"
     "gnutls-bin     command -v certtool"
     "curl           command -v curl"
+    "openssh-client command -v ssh-keygen"
     "procps         command -v pgrep"
     "darcs          command -v darcs"
     "chromium       command -v chromium"

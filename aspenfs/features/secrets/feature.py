@@ -42,6 +42,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
     from aspenfs.features.secrets.tree.pki import PkiView
     from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
+    from aspenfs.features.secrets.tree.ssh import SshView
     from aspenfs.features.secrets.tree.transit import TransitView
     from aspenfs.features.secrets.tree.tree import SecretsTree
     from aspenfs.host.system import SystemEntropy
@@ -79,6 +80,7 @@ def _make(resources: Resources) -> SecretsTree:
         ("", "kv-v1"): KvSecretsView,
         ("", "transit"): TransitView,
         ("", "pki"): PkiView,
+        ("", "ssh"): SshView,
         ("", "keys"): PlainKeysView,
         (".versions", "kv"): VersionsView,
         (".metadata", "kv"): MetadataView,

@@ -87,6 +87,7 @@ def _first_variables() -> dict[str, str]:
     return {
         "none": "",
         "wrong": "hvs.notatokenofthisserver00",
+        "ssh_key": key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode(),
         "csr": csr.public_bytes(Encoding.PEM).decode(),
         "private_key": key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
         "public_key": key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode(),

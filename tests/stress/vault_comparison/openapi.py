@@ -11,10 +11,17 @@ from aspenfs.features.secrets.core.kv import unversioned
 from aspenfs.features.secrets.core.pki import engine as pki
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.schema import ANY, Fields, RouteMatch
+from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
 
 # By the mounts of `Server.open`.
-TABLES: Final = {"secret": kv.ROUTES, "old": unversioned.ROUTES, "transit": transit.ROUTES, "pki": pki.ROUTES}
+TABLES: Final = {
+    "secret": kv.ROUTES,
+    "old": unversioned.ROUTES,
+    "transit": transit.ROUTES,
+    "pki": pki.ROUTES,
+    "ssh": ssh.ROUTES,
+}
 _OPERATIONS: Final = {
     "get": SecretsOperation.READ,
     "post": SecretsOperation.UPDATE,

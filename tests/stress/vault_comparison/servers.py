@@ -42,6 +42,7 @@ class Server(NamedTuple):
         for path, settings in {
             "mounts/secret": {"type": "kv", "options": {"version": "2"}},
             "mounts/old": {"type": "kv", "options": {"version": "1"}},
+            "mounts/ssh": {"type": "ssh"},
             "mounts/transit": {"type": "transit"},
             "mounts/pki": {"type": "pki", "config": {"max_lease_ttl": "87600h"}},
             "auth/approle": {"type": "approle"},

@@ -44,6 +44,7 @@ class CallerIdentity:
     name: str
     policies: Sequence[str] = ()
     entity: str = ""
+    display_name: str = ""  # of the token
     token: str = ""
     uid: int | None = None
     gid: int | None = None

@@ -1,8 +1,8 @@
 """Resolves a request's path to its engine and to the authorization that it needs.
 
-For sys/ and auth/ the table in `routes.py` decides. Of the other engines, only PKI has paths that need no
-token, or need `sudo`. An unknown path fails only in `handle`, after the policy check, so that an unauthorized
-caller does not learn whether anything is mounted there.
+For sys/ and auth/ the table in `routes.py` decides. Of the other engines, only PKI and SSH have paths that
+need no token, or need `sudo`. An unknown path fails only in `handle`, after the policy check, so that an
+unauthorized caller does not learn whether anything is mounted there.
 """
 
 from dataclasses import replace
@@ -20,6 +20,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import Handler, no_route
+from aspenfs.features.secrets.core.ssh.engine import SshEngine
 
 
 class RequestTarget:
@@ -48,6 +49,8 @@ class RequestTarget:
         elif isinstance(self._engine, PkiEngine):
             self.is_open = self._engine.is_open(self._below, operation)
             self._needs_sudo = self._engine.needs_sudo(self._below)
+        elif isinstance(self._engine, SshEngine):
+            self.is_open = self._engine.is_open(self._below, operation)
 
     def check(self, acl: Acl, operation: SecretsOperation, data: JSON, wrap_ttl_s: int) -> None:
         """Raises AccessDenied unless the policies allow the request."""

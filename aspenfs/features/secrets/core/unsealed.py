@@ -32,6 +32,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
 )
 from aspenfs.features.secrets.core.seal.state import Seal
+from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.storage import SealedStorage
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.kv.levels import POLICY_SYNTAX
@@ -143,6 +144,8 @@ class UnsealedCore:
             )
         if mount.type == "transit":
             return TransitEngine(storage, self._clock, self._entropy, self._work)
+        if mount.type == "ssh":
+            return SshEngine(storage, self._clock, self._entropy, self._work, tuned)
         assert mount.type == "kv"
         return mount_options.engine(mount, storage, self._clock, lambda: tuned().default_s)
 

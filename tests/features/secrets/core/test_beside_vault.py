@@ -58,7 +58,7 @@ def test_the_manual_excuses_a_difference_only_where_it_lists_it() -> None:
         found = intended.judge({"request": vault}, [answers.Answer("request", route, ours)])
         return [text.split()[1] for text in found if text.startswith("request")]
 
-    assert findings("POST sys/mounts/ssh", {"status": "204"}, {"status": "400"}) == []
+    assert findings("POST sys/mounts/totp", {"status": "204"}, {"status": "400"}) == []
     assert findings("POST sys/mounts/pki", {"status": "204"}, {"status": "400"}) == ["204→400"]
     assert findings("GET secret/data/a", {"status": "403"}, {"status": "200"}) == ["403→200"]
     assert findings("GET secret/data/a", {"status": "200", "data": "object"}, {"status": "200"}) == ["-data"]

@@ -12,6 +12,7 @@ from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
 from aspenfs.features.secrets.tree.pki import PkiView
 from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
+from aspenfs.features.secrets.tree.ssh import SshView
 from aspenfs.features.secrets.tree.transit import TransitView
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.vfs.tree import Attr, OpenFile, SetAttr, Usage
@@ -22,6 +23,7 @@ AREAS = {
     ("", "kv"): KvSecretsView,
     ("", "transit"): TransitView,
     ("", "pki"): PkiView,
+    ("", "ssh"): SshView,
     ("", "keys"): PlainKeysView,
     ("", "kv-v1"): KvSecretsView,
     (".versions", "kv"): VersionsView,

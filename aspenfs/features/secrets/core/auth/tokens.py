@@ -117,6 +117,7 @@ class Tokens:
             policies=tuple(used.policies),
             entity=used.entity,
             token=used.accessor,
+            display_name=used.display_name,
             metadata=used.meta or {},
             shown=shown,
             remote=remote,

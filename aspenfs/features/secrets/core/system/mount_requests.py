@@ -22,11 +22,11 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.levels import FIRST, LOGINS
+from aspenfs.kv.levels import FIRST, LOGINS, SSH_ENGINE
 from aspenfs.kv.store import Store
 
 AUTH: Final = "auth/"
-_ENGINES: Final = ("kv", "pki", "transit")
+_ENGINES: Final = ("kv", "pki", "ssh", "transit")
 _TTLS: Final = ("default_lease_ttl", "max_lease_ttl")
 
 
@@ -89,6 +89,8 @@ async def _new_mount(store: Store, path: str, data: JSON) -> EngineMount:
         raise errors.InvalidArgument(
             f"plugin not found in the catalog: {kind[:40]}; possible at this path: {', '.join(possible)}"
         )
+    if kind == "ssh":
+        await store.require_level(SSH_ENGINE)
     if options and kind != "kv":
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
     given = _object(data, "config")
