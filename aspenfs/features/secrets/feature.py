@@ -135,7 +135,7 @@ def _trail(tree: SecretsTree) -> AuditTrail:
 
 def _problems(tree: SecretsTree) -> Sequence[ClusterProblem]:
     problem = _trail(tree).problem()
-    return [problem] if problem is not None else []
+    return [*([problem] if problem is not None else []), *_trail(tree).copy_problems.values()]
 
 
 def _startup(resources: Resources, tree: SecretsTree) -> Startup | None:
@@ -171,11 +171,13 @@ async def _run(resources: Resources, tree: SecretsTree) -> None:
     import trio
 
     from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
+    from aspenfs.features.secrets.service.audit.copies import copy_records
 
     log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(tree.core)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_trail(tree).run)
+        nursery.start_soon(copy_records, tree.core, _trail(tree).batches, _trail(tree).copy_problems)
         while True:
             await trio.sleep(LOOK_S)
             try:

@@ -133,6 +133,7 @@ ROUTES: Final = RouteTable(
     ApiRoute("sys/key-status", read=NONE),
     ApiRoute("sys/openers", read=NONE, list=NONE, sudo=True),
     ApiRoute("sys/openers/{name*}", update=Fields("recipient"), delete=NONE, sudo=True),
+    ApiRoute("sys/rekey/backup", read=NONE, delete=NONE),
     ApiRoute("sys/rotate", update=NONE, sudo=True),
     ApiRoute("sys/seal", update=NONE, sudo=True),
     # the audit trail

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from aspenfs import errors, limits
+from aspenfs.features.secrets.core.audit.devices import AuditDevices
 from aspenfs.features.secrets.core.audit.records import PathHashes
 from aspenfs.features.secrets.core.auth.leases import LeaseHolder, SecretLeases
 from aspenfs.features.secrets.core.auth.logins import Logins
@@ -92,6 +93,7 @@ class UnsealedCore:
         system = self.storage_of(SYSTEM)
         self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX)
         self.path_hashes = PathHashes(system, entropy)
+        self.audit_devices = AuditDevices(system)
         self.users = UnixUsers(self.storage_of(USERS))
         self.tokens = Tokens(
             self.storage_of(TOKENS),

@@ -122,6 +122,9 @@ class SystemEngine:
                 await self._close()
             case "rotate":
                 await self._seal.rotate()
+            case "rekey/backup":  # Vault keeps one only of shares that are encrypted with PGP
+                if request.operation is SecretsOperation.READ:
+                    raise errors.InvalidArgument("no backed-up keys found: aspenfs stores no shares")
             case "key-status":
                 return SecretsResponse(
                     data={
@@ -137,11 +140,11 @@ class SystemEngine:
             case "openers/{name*}":
                 await self._seal.add_opener(name, fields.text(data, "recipient"))
             case "audit":
-                return audit_devices.list_devices(self._audit)
+                return await audit_devices.list_devices(self._audit, opened)
             case "audit/{path*}":
-                return audit_devices.handle_device(self._audit, request, name)
+                return await audit_devices.handle_device(self._store, self._audit, opened, request, name)
             case "audit-hash/{path*}":
-                return await audit_devices.hash_input(opened.path_hashes, name, data)
+                return await audit_devices.hash_input(opened, name, data)
             case "mounts":
                 return SecretsResponse(data=await mount_requests.list_mounts(opened, ""))
             case "mounts/{path*}":

@@ -15,6 +15,7 @@ import errno
 import logging
 import os
 from collections import OrderedDict
+from contextlib import suppress
 from json.encoder import encode_basestring_ascii as quoted
 from pathlib import Path
 from typing import Final
@@ -35,6 +36,7 @@ DIRECTORY: Final = "audit"
 SYNC_S: Final = 0.2  # from a record to its sync
 HEAD_S: Final = 60  # between two publications of the trail's head
 _LAST_BYTES: Final = 256 * KIB  # kept free in each file, for accesses that have begun; far more than a line
+_BATCHES_MAX: Final = 50  # that wait for a slow audit device: 10 s of records
 _KEEP_SIZE: Final = 1  # fallocate(2): blocks for what comes, and the file ends where its bytes do
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
@@ -66,6 +68,10 @@ class AuditTrail:
         self.synced = self._published = TrailHead(ChainLink(), 1)
         self._written = trio.Event()
         self._names = _ProcessNames()
+        # For `copies.py`: the records since the last sync, those of earlier syncs, and its failures.
+        self._uncopied: list[bytes] = []
+        self._to_copy, self.batches = trio.open_memory_channel[bytes](_BATCHES_MAX)
+        self.copy_problems: dict[str, ClusterProblem] = {}
         self._second, self._shown = -1, ""
         self._strangers, self._left_out = _RateLimit(), 0
 
@@ -107,6 +113,7 @@ class AuditTrail:
             os.ftruncate(self._file, self._size)
             raise self._refusal(error) from None
         self._link, self._size, self._left_out = link, self._size + len(line), 0
+        self._uncopied.append(line)
         self._written.set()
 
     def _refusal(self, error: OSError) -> errors.AspenError:
@@ -216,6 +223,9 @@ class AuditTrail:
             await self._written.wait()
             await trio.sleep(SYNC_S)
             self._written = trio.Event()
+            with suppress(trio.WouldBlock):  # the numbers of a copy's records show the gap
+                self._to_copy.send_nowait(b"".join(self._uncopied))
+            self._uncopied.clear()
             head, replaced = self.head, list(self._replaced)
             try:
                 await trio.to_thread.run_sync(self._sync, [*replaced, self._file])

@@ -188,7 +188,7 @@ def test_vaults_paths_of_audit_devices() -> None:
             with pytest.raises(errors.InvalidArgument):
                 await secrets(operation, path, body)
         with pytest.raises(errors.NotFound):
-            await secrets("delete", "sys/audit/other")
+            await secrets("read", "sys/audit/other")
 
     run(main)
 
