@@ -53,8 +53,8 @@ _SIGN: Final = "vault write -field=signed_key ssh/sign/dev public_key=@id.pub"
 # Commands, each with a part of its output.
 STEPS: Final = (
     (f"{_SSH} -i id true", "Permission denied"),
-    ("vault ssh -mode=ca -role=dev -public-key-path=id.pub -private-key-path=id -- -F config root@127.0.0.1 id",
-     "uid=0"),
+    ("vault ssh -mode=ca -role=dev -public-key-path=id.pub -private-key-path=id -- "
+     "-F config root@127.0.0.1 id", "uid=0"),
     (f"{_SIGN} > id-cert.pub; {_SSH} -i id id", "uid=0"),
     (f"{_SSH} -i id -o HostKeyAlias=other.example.com id", "name is not a listed principal"),
     (f"{_SIGN} valid_principals=ann > id-cert.pub; {_SSH} -i id id", "Permission denied"),

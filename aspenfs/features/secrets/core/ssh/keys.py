@@ -4,7 +4,7 @@ Which certificates may be signed is decided in `roles.py`.
 """
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -35,7 +35,7 @@ _RSA_BITS_MIN: Final = 1024  # OpenSSH refuses shorter keys
 
 
 class Claims(NamedTuple):
-    """The content of a certificate. Without `principals` it is valid for all. Times are seconds since 1970."""
+    """The content of a certificate. Without `principals` it is valid for all. Times are Unix seconds."""
 
     is_host: bool
     key_id: str
@@ -126,7 +126,8 @@ def sign(authority: PrivateKey, signer: str, key: PublicKey, serial: int, claims
         .valid_before(claims.valid_before_s)
     )
     principals = [name.encode() for name in claims.principals]
-    builder = builder.valid_principals(principals) if principals else builder.valid_for_all_principals()
+    for_all: Callable[[], serialization.SSHCertificateBuilder] = builder.valid_for_all_principals
+    builder = builder.valid_principals(principals) if principals else for_all()
     for name, value in claims.critical_options.items():
         builder = builder.add_critical_option(name.encode(), value.encode())
     for name, value in claims.extensions.items():

@@ -82,8 +82,8 @@ def _check_same(audit: Audit, paths: Mapping[str, str], description: str) -> Non
     for name, path in paths.items():
         if path != audit.place:
             raise errors.InvalidArgument(
-                f"options.{name}: the audit trail is always on, in {audit.place}; for a copy, enable a device "
-                "with another name"
+                f"options.{name}: the audit trail is always on, in {audit.place}; for a copy, enable a "
+                "device with another name"
             )
     if description not in ("", _DESCRIPTION):
         raise errors.InvalidArgument("description: cannot be changed; leave it out")

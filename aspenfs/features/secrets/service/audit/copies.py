@@ -1,6 +1,6 @@
 """Appends this node's audit records to the files of further audit devices, for programs that collect logs.
 
-The trail in `trail.py` is the record that counts. A copy follows it in a thread, and never holds up an access.
+The trail in `trail.py` is the record that counts. A copy follows it in a thread, and holds up no access.
 """
 
 import errno
