@@ -1,5 +1,6 @@
 """Stock git over HTTPS and over the daemon's socket, with real tokens."""
 
+import base64
 import gzip
 import json
 import os
@@ -18,7 +19,7 @@ from tests.features.forge.gits import commit, git, make, run
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import ProxyNetwork
-from tests.mount.smart_http import Server
+from tests.mount.smart_http import EVERYTHING, Server
 from tests.sizes import sized
 from tests.web.test_certificate import make as make_certificate
 
@@ -308,6 +309,32 @@ def test_the_command_makes_a_token_that_is_logged_by_its_accessor(server: Server
     assert made["token"] not in reflog
     server.write("auth/token/revoke-accessor", accessor=made["accessor"])
     assert "revoked" in server.git(work, "ls-remote", server.url(name, made["token"]), fails=True)
+
+
+def test_a_password_logs_in_once_and_ends_with_its_change_or_a_lockout(server: Server) -> None:
+    def status(password: str) -> int:
+        basic = base64.b64encode(f"Cy:{password}".encode()).decode()
+        return server.ask(name + FETCH, headers={"Authorization": f"Basic {basic}"})[0]
+
+    def tokens() -> int:
+        return len(
+            server.call("secrets.request", operation="list", path="auth/token/accessors")["data"]["keys"]
+        )
+
+    name, chosen = server.create(readers=["*"]), server.token("bob", id="chosen")
+    server.write("sys/policies/acl/forge", policy=EVERYTHING)
+    server.write(
+        "sys/auth/userpass", type="userpass", config={"user_lockout_config": {"lockout_threshold": 2}}
+    )
+    server.write("auth/userpass/users/cy", password="first", policies="forge")
+    before = tokens()
+    assert refs(server, server.url(name, "first").replace("git:", "cy:")) == {}
+    assert (status("first"), tokens()) == (200, before + 1)
+    assert [status(one) for one in ("hvs.ended", "hvs.ended", "first")] == [401, 401, 200]
+    server.write("auth/userpass/users/cy/password", password="second")
+    assert [status(one) for one in ("first", chosen, "second")] == [401, 200, 200]
+    assert [status(one) for one in ("guess", "guess", "second")] == [401, 401, 401]
+    server.call("secrets.request", operation="delete", path="sys/auth/userpass", data={})
 
 
 def test_a_client_certificate_logs_in_and_an_unknown_one_does_not_disturb_git(

@@ -13,6 +13,7 @@ import pytest
 from aspenfs.console.client import ControlClient
 from tests.browser import ENTER, TAB, Browser, chromium
 from tests.features.forge.gits import commit, git, make, run
+from tests.features.secrets.issuer import Issuer
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.mount.visitors import Document, Visitor
@@ -139,6 +140,43 @@ def test_sign_in_leads_back_and_the_cookie_hides_the_token(site: Site) -> None:
     for damaged in ("", "x", "A" * 99, "_" * 99):
         visitor.get(DEMO, 401, cookies={"aspen": damaged})
     visitor.get("/cluster", 401)
+
+
+def test_a_person_signs_in_by_password_or_at_a_provider(site: Site) -> None:
+    def ask(operation: str, path: str, **data: Any) -> Any:
+        with ControlClient(str(site.mount.state / "ctl.sock"), timeout_s=60) as client:
+            return client.call("secrets.request", operation=operation, path=path, data=data).result
+
+    def tokens() -> int:
+        return len(ask("list", "auth/token/accessors")["data"]["keys"])
+
+    visitor, before, callback = Visitor(site.url), tokens(), f"{site.url}/sign-in/oidc/firm"
+    ask("update", "sys/auth/userpass", type="userpass")
+    ask("update", "auth/userpass/users/cy", password="right one")
+    page = visitor.submit(visitor.get("/cluster", 401), "Sign in", 401, username="cy", password="wrong one")
+    assert "invalid username or password" in alert(page)
+    assert "wrong one" not in page.response.text
+    visitor.submit(page, "Sign in", 401, password="right one", mount="absent")
+    page = visitor.submit(page, "Sign in", password="right one")
+    assert (page.response.url, tokens()) == (f"{site.url}/cluster", before + 1)
+    visitor.submit(page, "Sign out")
+    assert tokens() == before
+
+    with Issuer() as issuer:
+        ask("update", "sys/auth/firm", type="oidc")
+        assert "firm" not in visitor.get("/sign-in").text()
+        ask("update", "auth/firm/config", default_role="staff", **issuer.browser_config())
+        ask("update", "auth/firm/role/staff", user_claim="email", allowed_redirect_uris=callback)
+        foreign = ask("update", "auth/firm/oidc/auth_url", redirect_uri=callback)["data"]["auth_url"]
+        assert "this browser" in alert(visitor.get(callback, 401, params=issuer.authorize(foreign)))
+        page = visitor.submit(visitor.get("/cluster?a=b", 401), "Sign in with firm")
+        assert page.response.headers["refresh"] == f"0; url={(url := page.link('Continue at your provider'))}"
+        visitor.get(callback, 401, params=issuer.authorize(foreign))
+        assert visitor.get(callback, params=issuer.authorize(url)).response.url == f"{site.url}/cluster?a=b"
+    visitor.get(callback, 401)
+    visitor.get("/cluster")
+    for name in "firm", "userpass":
+        ask("delete", f"sys/auth/{name}")
 
 
 def test_a_revoked_token_ends_its_session_and_the_typed_text_is_kept(site: Site) -> None:

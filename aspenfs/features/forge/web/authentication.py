@@ -10,6 +10,7 @@ Display name and metadata are free text, and are ignored.
 
 import base64
 import pwd
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.secrets.core.auth.userpass import PasswordUsers
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
 from aspenfs.web.connection import HttpPeer
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from starlette.requests import HTTPConnection
 
 POLICY_GROUP: Final = "@policy:"  # and a policy's name: all tokens that have it
+_TOKEN_PREFIXES: Final = ("hvs.", "hvb.")  # an expired token must not count as a wrong password
 _PATH: Final = "forge"
 _CHECKS_PATH: Final = "forge-checks"
 
@@ -126,10 +129,39 @@ def _path(repository: Repository) -> str:
 
 async def visitor(service: ForgeService, request: "HTTPConnection", token: str | None = None) -> Visitor:
     """Identifies the client of a request. A `token` from a cookie or form takes precedence over the
-    headers.
+    headers. A name and a password that is no token are tried as a login by userpass.
     """
     peer: HttpPeer = request.scope["state"]["client"].peer
-    return await identify(service, peer, token or token_in(request.headers))
+    name, secret = ("", token) if token else _credentials(request.headers)
+    if name and secret and not secret.startswith(_TOKEN_PREFIXES) and service.secrets.seal.is_open:
+        place, _, name = name.rpartition("/")
+        mounts = service.secrets.opened().mounts
+        mount = (await mounts.table()).get(f"auth/{place or 'userpass'}")
+        if name and mount is not None and isinstance(users := mounts.engine(mount), PasswordUsers):
+            return await _by_password(service, peer, mount.path, users, name.lower(), secret)
+    return await identify(service, peer, secret)
+
+
+async def _by_password(
+    service: ForgeService, peer: HttpPeer, mount: str, users: PasswordUsers, name: str, password: str
+) -> Visitor:
+    """Identifies a client that sends its password with each request. Only the first one logs in."""
+
+    async def login() -> str:
+        caller, path = CallerCredentials(remote=peer.remote), f"{mount}/login/{name}"
+        try:
+            answer = await service.secrets.request(
+                caller, SecretsOperation.UPDATE, path, {"password": password}
+            )
+        except errors.InvalidArgument as error:
+            raise errors.AccessDenied(str(error)) from None
+        assert answer.auth is not None
+        return str(answer.auth["client_token"])
+
+    await service.forge.store.barrier()  # to see a password that was changed on another node
+    with suppress(errors.AccessDenied):  # the password itself may be a token whose creator chose its value
+        return await identify(service, peer, await users.kept_token(name, password) or password)
+    return await identify(service, peer, await users.keep_token(name, password, login))
 
 
 async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> Visitor:
@@ -191,15 +223,22 @@ def token_in(headers: "Headers") -> str | None:
     For Basic it is the password, or the user name if the password is empty. Raises AccessDenied for invalid
     base64.
     """
+    return _credentials(headers)[1]
+
+
+def _credentials(headers: "Headers") -> tuple[str, str | None]:
+    """Returns the user name, which is "" unless Basic has a password too, and what `token_in` returns."""
     if token := headers.get("x-vault-token", "").strip():
-        return token
+        return "", token
     scheme, _, value = headers.get("authorization", "").strip().partition(" ")
     if scheme.lower() == "bearer":
-        return value.strip() or None
+        return "", value.strip() or None
     if scheme.lower() != "basic":
-        return None
+        return "", None
     try:
         user, _, password = base64.b64decode(value.strip(), validate=True).partition(b":")
     except ValueError:
         raise errors.AccessDenied("the header Authorization is not in base64") from None
-    return (password or user).decode(errors="replace") or None
+    return user.decode(errors="replace") if password else "", (password or user).decode(
+        errors="replace"
+    ) or None

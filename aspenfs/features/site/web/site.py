@@ -9,7 +9,9 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.resources import files
+from string import punctuation
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote, unquote
 
 import trio
 from starlette.exceptions import HTTPException
@@ -18,10 +20,20 @@ from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.auth.jwt.oidc import STATE_S
 from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.site.web.logins import CALLBACK, PageLogins
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies
-from aspenfs.features.site.web.visit import Visit, WebPage, no_page, read_fields, redirect, status_of
+from aspenfs.features.site.web.visit import (
+    Visit,
+    WebPage,
+    local_address,
+    no_page,
+    read_fields,
+    redirect,
+    status_of,
+)
 from aspenfs.host import installation_guard
 from aspenfs.limits import KIB
 from aspenfs.web.json_body import BodyReader
@@ -30,6 +42,10 @@ log = logging.getLogger(__name__)
 
 FORM_BYTES_MAX: Final = 512 * KIB  # the longest text, percent-encoded, and room for one that is too long
 MAJORITY_S: Final = 3  # sign-in and the cluster's page wait so long for a barrier
+_OWN: Final = "\0"  # before a session's token if the sign-in has made it, and nobody else has it
+_BEGUN: Final = "-login"  # ends the name of the cookie of a sign-in at a provider: "NONCE.NEXT"
+_NONCE_BYTES: Final = 24
+_AFTER_CHARS_MAX: Final = 3000  # browsers drop a cookie of more than 4,096 bytes
 _PACKAGE: Final = "aspenfs.features.site.web"
 _STATIC: Final = {"style.css": "text/css", "icon.svg": "image/svg+xml"}
 _HEADERS: Final = {
@@ -66,7 +82,7 @@ class Site:
     def __init__(self, secrets: SecretsCore, status: Callable[[], Mapping[str, Any]]) -> None:
         self._secrets, self._status = secrets, status
         self._sessions = SessionCookies(secrets.seal, secrets.clock, secrets.entropy)
-        self._bodies = BodyReader()
+        self._bodies, self._logins = BodyReader(), PageLogins(secrets)
         self._arrange([SiteSection("cluster", "Cluster", _PACKAGE, self._cluster)])
         installation_guard.check()
         self._static = {name: files(_PACKAGE).joinpath("static", name).read_bytes() for name in _STATIC}
@@ -94,7 +110,7 @@ class Site:
         try:
             answer = await self._answer(visit, receive)
         except errors.AccessDenied as error:
-            answer = _sign_in_page(visit, error)
+            answer = await self._sign_in_page(visit, error)
         except errors.AspenError as error:
             answer = _error_page(status_of(error), str(error))
         except HTTPException as error:
@@ -105,7 +121,8 @@ class Site:
         response = await self._render(visit, answer) if isinstance(answer, WebPage) else answer
         if response.status_code == 401:
             response.headers["www-authenticate"] = "Bearer"
-            if _cookie_name(visit) in visit.request.cookies:
+            # Any site can link to the callback, which therefore must not end a session.
+            if _cookie_name(visit) in visit.request.cookies and not visit.path.startswith(CALLBACK.encode()):
                 _set_cookie(visit, response, "")
         elif response.status_code == 405:
             response.headers["allow"] = "GET, HEAD, POST"
@@ -121,12 +138,15 @@ class Site:
         if not first:
             return redirect("/" + self._menu[0][0])
         if visit.path == b"sign-in":
-            return await self._sign_in(visit) if visit.is_post else _sign_in_page(visit, None)
+            return await self._sign_in(visit) if visit.is_post else await self._sign_in_page(visit, None)
+        if visit.path.startswith(CALLBACK.encode()):
+            return await self._return_from_provider(visit)
         if visit.path == b"sign-out" and visit.is_post:
-            return _set_cookie(visit, redirect("/sign-in"), "")
+            return await self._sign_out(visit)
         if cookie := visit.request.cookies.get(_cookie_name(visit)):
             # A sealed node cannot open the cookie. `identify` then words the refusal.
-            visit.token = await self._sessions.open(cookie) if self._secrets.seal.is_open else cookie
+            session = await self._sessions.open(cookie) if self._secrets.seal.is_open else cookie
+            visit.token = session and session.removeprefix(_OWN)
         if first not in self._handlers:
             raise no_page()
         return await self._handlers[first](visit)
@@ -144,7 +164,7 @@ class Site:
         visit.query = read_fields(visit.request.scope["query_string"])
 
     async def _render(self, visit: Visit, page: WebPage) -> Response:
-        typed = {name: text for name, text in visit.form.items() if name != "token"}
+        typed = {name: text for name, text in visit.form.items() if name not in ("token", "password")}
         values = {
             "menu": self._menu,
             "section": visit.path.partition(b"/")[0].decode(errors="replace"),
@@ -175,9 +195,52 @@ class Site:
         await self._secrets.admit(CallerCredentials(visit.token, remote=visit.peer.remote), "cluster")
 
     async def _sign_in(self, visit: Visit) -> Response:
-        token = visit.form.get("token", "").strip()
-        await self._admit(Visit(visit.request, token=token))
-        return _set_cookie(visit, redirect(visit.form.get("next", "/")), await self._sessions.seal(token))
+        if "provider" in visit.form:
+            return await self._leave_for_provider(visit)
+        if "password" in visit.form and "token" not in visit.form:
+            session = _OWN + await self._logins.by_password(visit)
+        else:
+            session = visit.form.get("token", "").strip()
+            await self._admit(Visit(visit.request, token=session))
+        return _set_cookie(visit, redirect(visit.form.get("next", "/")), await self._sessions.seal(session))
+
+    async def _leave_for_provider(self, visit: Visit) -> Response:
+        """Returns a page that leads to an OIDC provider. `form-action` forbids a redirect to another site."""
+        nonce = self._secrets.entropy.random_bytes(_NONCE_BYTES).hex()
+        url = await self._logins.provider_url(visit, nonce)
+        response = await self._render(visit, WebPage("to_provider.html", {"url": url}))
+        response.headers["refresh"] = f"0; url={quote(url, safe=punctuation)}"
+        after = quote(local_address(visit.form.get("next", "/")), safe="")
+        begun = f"{nonce}.{after if len(after) <= _AFTER_CHARS_MAX else ''}"
+        return _set_cookie(visit, response, begun, _BEGUN, STATE_S)
+
+    async def _return_from_provider(self, visit: Visit) -> Response:
+        nonce, _, after = visit.request.cookies.get(_cookie_name(visit) + _BEGUN, "").partition(".")
+        session = await self._sessions.seal(_OWN + await self._logins.by_provider(visit, nonce))
+        return _set_cookie(visit, _set_cookie(visit, redirect(unquote(after)), "", _BEGUN), session)
+
+    async def _sign_out(self, visit: Visit) -> Response:
+        """Deletes the cookie, and revokes its token if the sign-in has made it."""
+        cookie = visit.request.cookies.get(_cookie_name(visit))
+        session = await self._sessions.open(cookie) if cookie and self._secrets.seal.is_open else None
+        if session and session.startswith(_OWN):
+            with trio.move_on_after(MAJORITY_S):
+                await self._logins.revoke(visit, session.removeprefix(_OWN))
+        return _set_cookie(visit, redirect("/sign-in"), "")
+
+    async def _sign_in_page(self, visit: Visit, error: errors.AccessDenied | None) -> WebPage:
+        refusal, after = "", visit.address
+        is_sign_in = visit.path.partition(b"/")[0] == b"sign-in"
+        if is_sign_in:
+            after = visit.form.get("next") or visit.query.get("next", "/")
+        if "token" in visit.form:
+            refusal = "this token is not valid: it may be incomplete, expired or revoked"
+        elif error is not None and is_sign_in:
+            refusal = str(error)
+        elif error is not None and _cookie_name(visit) in visit.request.cookies:
+            refusal = "your session has ended, or its token has expired or was revoked: sign in again"
+        values = {"refusal": refusal, "after": after, **(await self._logins.offered())._asdict()}
+        return WebPage("sign_in.html", values, 200 if error is None else 401)
 
     async def _cluster(self, visit: Visit) -> WebPage:
         if visit.path != b"cluster":
@@ -190,17 +253,6 @@ def _error_page(status: int, cause: str) -> WebPage:
     return WebPage("error.html", {"code": status, "cause": cause}, status)
 
 
-def _sign_in_page(visit: Visit, error: errors.AccessDenied | None) -> WebPage:
-    refusal, after = "", visit.address
-    if visit.path == b"sign-in":
-        after = visit.form.get("next") or visit.query.get("next", "/")
-    if "token" in visit.form:
-        refusal = "this token is not valid: it may be incomplete, expired or revoked"
-    elif error is not None and _cookie_name(visit) in visit.request.cookies:
-        refusal = "your session has ended, or its token has expired or was revoked: sign in again"
-    return WebPage("sign_in.html", {"refusal": refusal, "after": after}, 200 if error is None else 401)
-
-
 def _cookie_name(visit: Visit) -> str:
     """Returns the session cookie's name. Over HTTPS its prefix __Host- keeps sibling hosts from
     setting it.
@@ -208,16 +260,18 @@ def _cookie_name(visit: Visit) -> str:
     return "__Host-aspen" if visit.is_secure else "aspen"
 
 
-def _set_cookie(visit: Visit, response: Response, value: str) -> Response:
-    """Sets the session cookie on a response, or deletes it if `value` is empty.
+def _set_cookie(
+    visit: Visit, response: Response, value: str, suffix: str = "", age_s: int = SESSION_S
+) -> Response:
+    """Sets the session cookie, or the one whose name has `suffix` too. An empty `value` deletes it.
 
     Secure is set only over HTTPS. Plain HTTP is served on loopback only, where not all clients accept that
     flag.
     """
     response.set_cookie(
-        _cookie_name(visit),
+        _cookie_name(visit) + suffix,
         value,
-        SESSION_S if value else 0,
+        age_s if value else 0,
         secure=visit.is_secure,
         httponly=True,
         samesite="lax",

@@ -7,7 +7,9 @@ that is unknown or locked out, so its time does not show which names exist.
     lockout/…       see `lockout.py`
 """
 
+import hmac
 import json
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -39,8 +41,10 @@ from aspenfs.features.secrets.core.request import (
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
 from aspenfs.kv.retry import Retry
+from aspenfs.lru import Lru
 
 PASSWORD_BYTES_MAX: Final = 1024
+TOKENS_KEPT: Final = 10_000
 # OWASP's parameters for Argon2id. If they change, hashes of the former ones take another time than the decoy.
 MEMORY_KIB: Final = 19 * 1024
 ITERATIONS: Final = 2
@@ -91,6 +95,8 @@ class PasswordUsers:
     def __init__(self, context: MethodContext) -> None:
         self._context, self._storage = context, context.storage
         self.lockouts = Lockouts("userpass", context.storage, context.clock, context.entropy, context.tuned)
+        self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)
+        self._kept_key = context.entropy.random_bytes(32)
 
     async def login(self, request: SecretsRequest) -> Login:
         name, password = request.path.removeprefix("login/").lower(), _password(request.data)
@@ -120,9 +126,27 @@ class PasswordUsers:
         user.check_same_policies(token)
         return user
 
-    async def revision(self, name: str) -> int:
-        """Returns a number that changes with the user's password and settings; 0 if it cannot log in."""
-        return 0 if await self.lockouts.is_locked(name) else (await self._read(name))[1]
+    async def kept_token(self, name: str, password: str) -> str | None:
+        """Returns the token that `keep_token` has for this password, unless the user has changed since.
+
+        Any other password drops it. So each guess costs a login, with its hash, limit and lockout.
+        """
+        proof, kept = await self._proof(name, password), self._kept.get(name)
+        if kept is not None and proof and hmac.compare_digest(kept[0], proof):
+            return kept[1]
+        self._kept.drop(name)
+        return None
+
+    async def keep_token(self, name: str, password: str, login: Callable[[], Awaitable[str]]) -> str:
+        """Returns the token from `login`, and keeps it in memory, for clients that repeat the password."""
+        proof, token = await self._proof(name, password), await login()
+        return self._kept.keep(name, (proof, token))[1]
+
+    async def _proof(self, name: str, password: str) -> bytes:
+        """Returns a quick digest of a password and the user's revision; b"" if the user is locked out."""
+        _, revision = await self._read(name)
+        digest = hmac.digest(self._kept_key, f"{revision} {password}".encode(), "sha256")
+        return b"" if await self.lockouts.is_locked(name) else digest
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         name, _, below = request.path.removeprefix("users/").lower().partition("/")

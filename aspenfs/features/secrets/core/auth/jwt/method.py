@@ -94,6 +94,12 @@ class JwtMethod:
             raise errors.InvalidArgument(f'role "{token.login["role"]}" does not exist during renewal')
         return role
 
+    async def browser_role(self) -> str | None:
+        """Returns the default role, which may be ""; None if this mount has no login in a browser."""
+        with suppress(errors.InvalidArgument):
+            return (await self._browser_issuer()).config.default_role
+        return None
+
     async def _auth_url(self, data: JSON) -> str:
         """Returns "" for a role or a redirect URI that is not allowed: Vault's clients expect that."""
         name, uri, client_nonce = _texts(data, "role redirect_uri client_nonce")
