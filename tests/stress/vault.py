@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 
 import trio
 
-from tests.stress.vault_comparison import answers, commands, intended, openapi, recorded, servers
+from tests.stress.vault_comparison import answers, commands, intended, jwt_logins, openapi, recorded, servers
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -44,6 +44,10 @@ def _findings(program: str, *, record: bool) -> Iterator[str]:
         yield from (f"with Vault itself: {text}" for text in commands.failures(program, vault, root))
         yield from commands.failures(program, ours, ours.open())
         print(f"{len(commands.USES)} commands and {len(commands.LOGINS)} agents run", flush=True)
+        yield from (f"with Vault itself: {text}" for text in jwt_logins.failures(program, vault, root))
+    with jwt_logins.balanced_cluster() as (balancer, root):
+        yield from jwt_logins.failures(program, balancer, root)
+        print("logins by JWT and OIDC run", flush=True)
 
 
 def _ask_all(server: servers.Server) -> list[answers.Answer]:

@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
+from tests.features.secrets.issuer import GITHUB, SigningKey
+
 REQUESTS: Final = Path(__file__).with_name("requests.txt")
 TRIES: Final = 100  # of a line with `until`, a tenth of a second apart
 _LINE: Final = re.compile(
@@ -84,7 +86,13 @@ def _first_variables() -> dict[str, str]:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a.example.com")])
     csr = x509.CertificateSigningRequestBuilder(name).sign(key, hashes.SHA256())
+    signer, claims = SigningKey(), GITHUB | {"iss": "ci", "iat": 1_600_000_000, "exp": 4_000_000_000}
     return {
+        "jwt_key": signer.pem(),
+        "jwt": signer.sign(claims),
+        "jwt_expired": signer.sign(claims | {"exp": 1_600_000_300}),
+        "jwt_foreign": signer.sign(claims | {"iss": "other"}),
+        "jwt_forged": SigningKey().sign(claims),
         "none": "",
         "wrong": "hvs.notatokenofthisserver00",
         "ssh_key": key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode(),

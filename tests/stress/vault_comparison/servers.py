@@ -46,6 +46,7 @@ class Server(NamedTuple):
             "mounts/transit": {"type": "transit"},
             "mounts/pki": {"type": "pki", "config": {"max_lease_ttl": "87600h"}},
             "auth/approle": {"type": "approle"},
+            "auth/jwt": {"type": "jwt"},
         }.items():
             self.ask("DELETE", f"sys/{path}", root)
             self.ask("POST", f"sys/{path}", root, **settings)
