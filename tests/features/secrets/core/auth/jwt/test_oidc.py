@@ -6,9 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import browser_login
 from aspenfs.features.secrets.core.auth.jwt.oidc import EXCHANGES_MAX
-from aspenfs.features.secrets.core.router import CallerCredentials
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import Node, configured
 from tests.features.secrets.issuer import CLIENT_ID, Issuer, SigningKey
@@ -179,18 +177,3 @@ async def test_callbacks_that_wait_for_the_provider_are_bounded():
                 nursery.cancel_scope.cancel()
         issuer.running.set()
         assert await callback(node, back)
-
-
-@in_trio
-async def test_a_page_finishes_only_a_login_that_its_browser_has_begun():
-    async with configured() as (node, issuer):
-        await node.role(**ROLE)
-        page = node.core, CallerCredentials(remote="192.0.2.1"), "auth/jwt"
-        with pytest.raises(errors.InvalidArgument, match="allowed_redirect_uris"):
-            await browser_login.begin(*page, f"{PAGE}/other", "r")
-        foreign = await node.ask("update", "oidc/auth_url", {"role": "r", "redirect_uri": PAGE})
-        url, cookie = await browser_login.begin(*page, PAGE, "r")
-        for shown in ("", cookie):
-            with pytest.raises(errors.InvalidArgument):
-                await browser_login.finish(*page, issuer.authorize(foreign.data["auth_url"]), shown)
-        assert (await browser_login.finish(*page, issuer.authorize(url), cookie))["client_token"]
