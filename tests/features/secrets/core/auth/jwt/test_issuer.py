@@ -47,11 +47,12 @@ async def test_logins_share_a_fetch_and_unknown_keys_cause_one_in_ten_seconds():
 
 
 @in_trio
-async def test_cached_keys_serve_for_a_day_while_the_issuer_is_down():
+async def test_cached_keys_serve_for_a_day_while_the_issuer_is_down(caplog):
     async with configured() as (node, issuer):
         issuer.answers = {DISCOVERY: (503, {}), "/keys": (200, b"<html>")}
         node.wait(24 * 3600 - 1)
         assert await node.login(issuer.token())
+        assert f"{DISCOVERY}: HTTP 503" in caplog.text
         node.wait(1)
         assert "answers no object in JSON" in await node.refuses(issuer.token())
         issuer.answers = {}
