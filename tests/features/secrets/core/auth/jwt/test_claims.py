@@ -1,11 +1,30 @@
 """Which tokens a role accepts, and who has logged in then."""
 
+import json
+import re
+from pathlib import Path
+
 import pytest
 
 from aspenfs import errors
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import ROLE, configured
 from tests.features.secrets.issuer import GITHUB, GITLAB, KUBERNETES
+
+PAGE = Path(__file__).parents[6] / "docs/secrets/jwt.md"
+
+
+@in_trio
+async def test_the_manuals_roles_admit_the_tokens_of_their_own_platform():
+    roles, shapes = (
+        re.findall(r"<<'END'\n(.*?)END", PAGE.read_text(), re.DOTALL),
+        (GITHUB, GITLAB, KUBERNETES),
+    )
+    async with configured() as (node, issuer):
+        for role, own in zip(roles, shapes, strict=True):
+            await node.role(**json.loads(role))
+            for shape in shapes:
+                assert await (node.login if shape is own else node.refuses)(issuer.token(shape))
 
 
 @in_trio
