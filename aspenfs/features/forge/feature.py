@@ -28,6 +28,7 @@ def _make(resources: Resources) -> ForgeTree:
     from aspenfs.features.forge.service.merge import GitMerger
     from aspenfs.features.forge.tree.principals import PrincipalResolver
     from aspenfs.features.forge.tree.tree import ForgeTree
+    from aspenfs.features.secrets.core.identity.index import IdentityIndex
     from aspenfs.host.system import SystemEntropy
 
     store = resources.store
@@ -39,7 +40,7 @@ def _make(resources: Resources) -> ForgeTree:
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
     forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
     store.observe(forge.apply, (KEYSPACE,))
-    people = PrincipalResolver(resources.clock.monotonic_ns, host_name)
+    people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store))
     return ForgeTree(forge, host, people, resources.usage, resources.mount)
 
 

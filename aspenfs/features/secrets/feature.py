@@ -45,6 +45,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.features.secrets.tree.ssh import SshView
     from aspenfs.features.secrets.tree.transit import TransitView
     from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.host.accounts import find_account
     from aspenfs.host.system import SystemEntropy
 
     def members(seal: Seal) -> ClusterUnseal | None:
@@ -72,6 +73,7 @@ def _make(resources: Resources) -> SecretsTree:
         resources.mount.table("secrets"),
         fetch=HttpFetch(),
         login_work=LoginWork(),
+        accounts=find_account,
     )
     if core.seal.was_open:
         core.seal.begin_takeover(trio.Event())
@@ -215,6 +217,11 @@ FEATURE: Final = Feature(
             "aspenfs.features.secrets.cli.secrets",
             "secrets",
             "Secrets: init, unseal, get, put, status.",
+        ),
+        "identity": (
+            "aspenfs.features.secrets.cli.identity",
+            "identity",
+            "People and machines: list, link, disable.",
         ),
         "audit": ("aspenfs.features.secrets.cli.audit", "audit", "Who has read and written secrets here."),
         "login": (_LOGIN, "login", "Get a token from a cluster, for secrets and git."),

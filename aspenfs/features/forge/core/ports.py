@@ -21,12 +21,16 @@ class RefChange(NamedTuple):
 
 
 class Principal(NamedTuple):
-    """A user as policies see them. `names` has `*`, the user's name and uid, and each group as `@group`."""
+    """A user as policies see them. `names` has `*`, the user's name and uid, and each group as `@group`.
+
+    It is empty for a user whose identity is disabled.
+    """
 
     uid: int
     names: frozenset[str]
     host: str = ""
     token: str = ""  # the accessor of the token of a client by HTTP, whose `uid` is NO_UID
+    person: str = ""  # the one of `names` that is its entity's
 
     @property
     def name(self) -> str:
@@ -43,7 +47,7 @@ class Principal(NamedTuple):
 
     def _own_name(self) -> str:
         own = (name for name in self.names if name not in ("*", ANONYMOUS) and not name.startswith("@"))
-        return min(own, key=lambda name: (name.isdigit(), name), default="")
+        return self.person or min(own, key=lambda name: (name.isdigit(), name), default="")
 
 
 ANONYMOUS = "anonymous"  # as a reader: everybody, also without a token

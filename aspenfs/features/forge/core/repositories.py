@@ -134,6 +134,8 @@ class Forge:
         Raises AlreadyExists if the name is taken, and UpgradeNeeded if a member's release is too old for the
         forge.
         """
+        if not who.names:
+            raise errors.AccessDenied("this identity is disabled")
         name = check_repository(name)
         is_chosen, head = "branch" in settings, _head(settings.pop("branch", DEFAULT_BRANCH))
         first = RepositorySettings(

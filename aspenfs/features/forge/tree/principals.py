@@ -1,12 +1,14 @@
-"""Maps a uid of this host to the user and group names that repository policies use."""
+"""Maps a uid of this host, or an entity, to the user and group names that repository policies use."""
 
 import grp
 import os
 import pwd
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final
 
-from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.ports import NO_UID, Principal
+from aspenfs.features.secrets.core.identity.index import IdentityIndex, generated_name
+from aspenfs.host.accounts import find_account
 from aspenfs.lru import Lru
 
 CACHE_NS: Final = 5_000_000_000
@@ -14,21 +16,66 @@ USERS_MAX: Final = 1_000
 
 
 class PrincipalResolver:
-    def __init__(self, monotonic_ns: Callable[[], int], host: Callable[[], str]) -> None:
-        self._now, self._host = monotonic_ns, host
-        self._known = Lru[tuple[int, int | None], tuple[int, Principal]](USERS_MAX)
+    def __init__(
+        self,
+        monotonic_ns: Callable[[], int],
+        host: Callable[[], str],
+        identities: IdentityIndex | None = None,
+    ) -> None:
+        self._now, self._host, self._identities = monotonic_ns, host, identities
+        self._known = Lru[Hashable, tuple[int, int, Principal]](USERS_MAX)
 
     def who(self, uid: int, gid: int | None = None) -> Principal:
         """Returns the principal for a uid from the host's user and group databases, plus the process's group
         `gid`.
 
-        Results are cached, so a user who leaves a group keeps it for a few more seconds.
+        Results are cached, so a user who leaves a group of the host keeps it for a few more seconds. A change
+        of an identity counts at once.
         """
-        now = self._now()
-        known = self._known.get((uid, gid))
-        if known is None or known[0] < now:
-            known = self._known.keep((uid, gid), (now + CACHE_NS, self._look(uid, gid)))
-        return known[1]
+        return self._cached((uid, gid), lambda: self._of_user(uid, gid))
+
+    def of_entity(self, entity: str, own: str = "") -> Principal:
+        """Returns the principal of an entity: that of its account on this host, if it has one.
+
+        `own` is the name to use while the entity has only a generated one.
+        """
+        return self._cached((entity, own), lambda: self._of_entity(entity, own))
+
+    def _cached(self, key: Hashable, make: Callable[[], Principal]) -> Principal:
+        now, revision = self._now(), self._identities.revision if self._identities else 0
+        known = self._known.get(key)
+        if known is None or known[0] < now or known[1] != revision:
+            known = self._known.keep(key, (now + CACHE_NS, revision, make()))
+        return known[2]
+
+    def _of_user(self, uid: int, gid: int | None) -> Principal:
+        user = self._look(uid, gid)
+        if uid == 0 or self._identities is None or not self._identities.revision:
+            return user
+        return self._with_entity(user, self._identities.of_account(uid, user.name))
+
+    def _of_entity(self, entity: str, own: str) -> Principal:
+        assert self._identities is not None
+        user = self._identities.account_of(entity)
+        account = find_account(user or self._identities.name_of(entity).lower())
+        if account is not None and self._identities.of_account(account.uid, account.name) == entity:
+            return self._of_user(account.uid, None)
+        names = {"*", *([own] if own else []), *([user] if user and account is None else [])}
+        return self._with_entity(Principal(NO_UID, frozenset(names), self._host()), entity)
+
+    def _with_entity(self, user: Principal, entity: str) -> Principal:
+        """Adds the name and the groups of `entity`, which may be "", and those of the user's local groups."""
+        index = self._identities
+        assert index is not None
+        if index.is_disabled(entity):
+            return user._replace(names=frozenset())
+        groups = index.group_names(entity, (name[1:] for name in user.names if name.startswith("@")))
+        names, name = user.names | {f"@{group}" for group in groups}, index.name_of(entity).lower()
+        if not name or (user.is_named and name == generated_name("entity", entity)):
+            return user._replace(names=names)
+        if (namesake := find_account(name)) is not None and namesake.uid != user.uid:
+            name = user.name if user.is_named else f"entity:{entity}"  # that account is somebody else's
+        return user._replace(names=names | {name}, person=name)
 
     def _look(self, uid: int, gid: int | None) -> Principal:
         names = {"*", str(uid)}

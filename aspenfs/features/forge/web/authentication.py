@@ -4,8 +4,8 @@ A request needs two permissions. The token's policies must allow `read` or `upda
 repository's readers, writers and rules must allow the token's holder. So a token policy can only narrow
 access.
 
-The holder's name is the token's entity, which its creator cannot choose: it is inherited, or given by a role.
-Display name and metadata are free text, and are ignored.
+The holder's name is that of the token's entity, which its creator cannot choose: it is inherited, or given by
+a login or a role. Display name and metadata are free text, and are ignored.
 """
 
 import base64
@@ -191,30 +191,36 @@ async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> 
     accessor = identity.token or "batch"  # batch tokens have none
     if "root" in identity.policies:
         return Visitor(service, ROOT_USER._replace(host=host, token=accessor), authorizer)
-    own = await _holder(service, identity)
-    names = own | {"*", *(POLICY_GROUP + policy for policy in identity.policies)}
-    return Visitor(service, Principal(NO_UID, names, host, accessor), authorizer)
+    own, person = await _holder(service, identity), identity.person
+    policies = (POLICY_GROUP + policy for policy in (*identity.policies, *person.policies))
+    who = Principal(NO_UID, own.names.union(["*"], policies), host, accessor, own.person)
+    return Visitor(service, who, authorizer)
 
 
-async def _holder(service: ForgeService, identity: CallerIdentity) -> frozenset[str]:
+async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:
     """Returns the name of a token's holder, plus uid and groups of the host's account of that name, if any.
 
-    The set is empty for a token without an owner.
+    It has no names for a token without an owner.
     """
+    person, nobody = identity.person, Principal(NO_UID, frozenset())
+    if person.is_linked:  # only an AppRole's name, which has a ':', is known to be no other person's
+        return service.people.of_entity(person.id, identity.entity if ":" in identity.entity else "")
     rule = await service.secrets.opened().users.named(identity.entity)
     # A role that allows the alias "ann" also allows "Ann", which must not be a second person.
     name = identity.entity.lower() if rule is None else rule.name
     # Every token that root creates for others inherits the entity "root".
     if name in ("", "root", ANONYMOUS) or name.startswith("@") or name.isdigit():
-        return frozenset()
+        return nobody
     try:
         uid = pwd.getpwnam(name).pw_uid
     except KeyError:
         uid = None
     # A rule that is not named after its account would give one user a second name.
     if uid == 0 or (rule is not None and rule.uid != uid):
-        return frozenset()
-    return frozenset((name,)) if uid is None else service.people.who(uid).names
+        return nobody
+    if uid is not None:
+        return service.people.who(uid)
+    return service.people.of_entity(person.id, name) if person.id else Principal(NO_UID, frozenset((name,)))
 
 
 def token_in(headers: "Headers") -> str | None:

@@ -162,7 +162,7 @@ class MountTable:
             raise errors.InvalidArgument("a mount cannot move into or out of auth/")
 
         def change(table: dict[str, EngineMount]) -> None:
-            if source not in table or source in self._fixed:
+            if source not in table or self._is_fixed(table[source]):
                 raise errors.InvalidArgument(f"no matching mount at {source}/")
             mount = table.pop(source)
             if any(_overlap(path, target) for path in table):
@@ -177,7 +177,7 @@ class MountTable:
         """
         removed: list[EngineMount] = []
 
-        if path in self._fixed:
+        if path in self._fixed and self._is_fixed((await self.table())[path]):
             raise errors.InvalidArgument(f"{path}/ cannot be removed")
 
         def change(table: dict[str, EngineMount]) -> None:
@@ -209,6 +209,10 @@ class MountTable:
 
         await self._change(change)
 
+    def _is_fixed(self, mount: EngineMount) -> bool:
+        """Whether a mount is built in. One that an earlier release has mounted at the same path hides it."""
+        return mount.path in self._fixed and self._fixed[mount.path].storage == mount.storage
+
     async def _change(self, change: Callable[[dict[str, EngineMount]], None]) -> None:
         retry = Retry("the table of mounts changes all the time: try again")
         while retry.attempt():
@@ -239,6 +243,8 @@ def _check_config(mount: EngineMount, changed: Mapping[str, Any]) -> None:
     """Raises InvalidArgument if the settings in `changed` contradict the mount's others, or could have no
     effect.
     """
+    if mount.type == "identity":
+        raise errors.InvalidArgument("identity/ has nothing to tune")
     default_s, tuning = mount.config.get("default_lease_ttl") or 0, mount.tuning
     if changed.keys() & {"default_lease_ttl", "max_lease_ttl"} and default_s > tuning.bound_s > 0:
         raise errors.InvalidArgument(

@@ -31,6 +31,31 @@ class SecretsOperation(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Person:
+    """The entity behind a caller (`identity/people.py`). A local user can have groups without an entity.
+
+    `policies` are those of the entity and its groups. `values` pairs templates, such as
+    "identity.entity.metadata.team", with their values. `is_linked`: an alias ties the caller to the entity.
+    `is_named`: that entity's name was chosen, not generated.
+    """
+
+    id: str = ""
+    name: str = ""
+    policies: tuple[str, ...] = ()
+    values: frozenset[tuple[str, str]] = frozenset()
+    is_linked: bool = False
+    is_named: bool = False
+    is_disabled: bool = False
+
+    def name_for(self, own: str) -> str:
+        """Returns the name of a caller whose token or rule has the name `own`, which may be empty."""
+        return self.name if self.is_named or (self.is_linked and not own) else own
+
+
+NOBODY: Final = Person()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CallerIdentity:
     """The caller of a request, after authentication.
 
@@ -38,7 +63,8 @@ class CallerIdentity:
     or program across auth methods, for policy templates and audit. `token` is the accessor of the caller's
     token, if any, and `metadata` is that token's. `shown` is the token as it was presented, for paths that
     take it as an argument or return it. `remote` is the address of a network client. `certificates` is the
-    chain that it has shown in TLS, as DER with its own first.
+    chain that it has shown in TLS, as DER with its own first. `policies` are the token's or the user's
+    own, which it can pass on; those of `person` count too.
     """
 
     name: str
@@ -53,6 +79,7 @@ class CallerIdentity:
     shown: str = field(default="", repr=False)
     remote: str = ""
     certificates: Sequence[bytes] = field(default=(), repr=False)
+    person: Person = NOBODY
 
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))

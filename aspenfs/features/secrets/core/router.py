@@ -17,10 +17,13 @@ from aspenfs.features.secrets.core.audit.records import Audit, AuditRecord, Audi
 from aspenfs.features.secrets.core.auth.method import Fetch, no_fetch
 from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.policy import Acl
+from aspenfs.features.secrets.core.auth.tokens import check_enabled
 from aspenfs.features.secrets.core.executor import Executor, run_inline
+from aspenfs.features.secrets.core.identity.people import Accounts, no_accounts
 from aspenfs.features.secrets.core.request import (
     JSON,
     NO_DATA,
+    NOBODY,
     CallerIdentity,
     SecretsOperation,
     SecretsRequest,
@@ -73,8 +76,9 @@ class SecretsCore:
         inherited: dict[str, Any] | None = None,
         fetch: Fetch = no_fetch,
         login_work: Executor = run_inline,
+        accounts: Accounts = no_accounts,
     ) -> None:
-        self._login_work = login_work
+        self._login_work, self._accounts = login_work, accounts
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
         self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
         self.seal = Seal(store, keys, clock, entropy, inherited)
@@ -99,6 +103,7 @@ class SecretsCore:
                 self._system(),
                 self._fetch,
                 self._login_work,
+                self._accounts,
             )
             self._opened = realm, opened
         return self._opened[1]
@@ -157,13 +162,18 @@ class SecretsCore:
             return response
 
     def _entry(
-        self, who: CallerCredentials, operation: SecretsOperation, shown: str, token: str = ""
+        self,
+        who: CallerCredentials,
+        operation: SecretsOperation,
+        shown: str,
+        known: CallerIdentity | None = None,
     ) -> AuditScope:
         _, uid, gid, pid, remote, client, _ = who
-        access = AuditRecord(
-            operation, shown, uid=uid, gid=gid, pid=pid, token=token, remote=remote, client=client
-        )
-        return AuditScope(self.audit, lambda: self.store.revision, access)
+        access = AuditRecord(operation, shown, uid=uid, gid=gid, pid=pid, remote=remote, client=client)
+        entry = AuditScope(self.audit, lambda: self.store.revision, access)
+        if known is not None:
+            entry.identified(known)
+        return entry
 
     async def _answer_sealed(
         self, caller: CallerCredentials, operation: SecretsOperation, path: str, data: JSON, wrap_ttl_s: int
@@ -187,8 +197,7 @@ class SecretsCore:
         if target.is_open:
             identity = anonymous_identity(caller)
         else:
-            identity = await self._identify(opened, caller, is_use=not target.is_preflight)
-            entry.add(token=identity.token)
+            identity = await self._identify(opened, caller, entry, is_use=not target.is_preflight)
             if operation is SecretsOperation.UPDATE and await target.creates():
                 operation = SecretsOperation.CREATE
             target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s)
@@ -201,20 +210,31 @@ class SecretsCore:
         response = await opened.leases.begin(response, target.mount.path, path, identity)
         if not target.can_be_wrapped:
             return _unwrapped(response, wrap_ttl_s)
-        covered = await opened.wrapping.cover(response, wrap_ttl_s, path)
+        covered = await opened.wrapping.cover(response, wrap_ttl_s, path, entry.access.entity_id)
         warnings = response.warnings if covered is response else [*response.warnings, *covered.warnings]
         return replace(covered, warnings=warnings, mount_type=target.mount_type)
 
     async def _identify(
-        self, opened: UnsealedCore, caller: CallerCredentials, *, is_use: bool = True
+        self,
+        opened: UnsealedCore,
+        caller: CallerCredentials,
+        entry: AuditScope | None = None,
+        *,
+        is_use: bool = True,
     ) -> CallerIdentity:
         if caller.token is not None:
-            known = await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use)
+            known = await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use, entry=entry)
             return replace(known, certificates=caller.certificates) if caller.certificates else known
         if caller.uid is None or caller.gid is None:
             raise errors.AccessDenied("permission denied: show a token")
         uid = 0 if caller.uid == self.owner else caller.uid
-        return await opened.users.identify(uid, caller.gid, caller.pid, self.host())
+        known = await opened.users.identify(uid, caller.gid, caller.pid, self.host())
+        if (person := await opened.people.of_user(uid, caller.gid)) is not NOBODY:
+            known = replace(known, entity=person.name_for(known.entity), person=person)
+            if entry is not None:
+                entry.identified(known)
+            check_enabled(person)
+        return known
 
     async def authorizer(self, caller: CallerCredentials) -> "Authorizer":
         """Authenticates a caller once for many paths. The result is cached until the store changes.
@@ -234,7 +254,7 @@ class SecretsCore:
         authorizer = Authorizer(
             identity,
             await opened.policies.acl(identity),
-            lambda operation, path: self._entry(who, operation, hashed(path), identity.token),
+            lambda operation, path: self._entry(who, operation, hashed(path), identity),
             partial(self.request, caller, barrier=False),  # the VFS has waited for the store
         )
         return self._authorizers.keep(caller, authorizer, revision)
@@ -248,15 +268,14 @@ class SecretsCore:
         await self.seal.prepare()
         opened = self.opened()
         with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
-            identity = await self._identify(opened, caller)
-            entry.add(token=identity.token)
+            identity = await self._identify(opened, caller, entry)
             return Authorizer(identity, await opened.policies.acl(identity))
 
     async def revoke_own(self, identity: CallerIdentity) -> None:
         """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""
         opened, update = self.opened(), SecretsOperation.UPDATE
         path = (await opened.path_hashes.load())("auth/token/revoke-self")
-        with self._entry(CallerCredentials(remote=identity.remote), update, path, identity.token):
+        with self._entry(CallerCredentials(remote=identity.remote), update, path, identity):
             await opened.tokens.handle(SecretsRequest(update, "revoke-self", {}, identity))
 
 

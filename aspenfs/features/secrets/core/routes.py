@@ -9,6 +9,7 @@ default (`schema.py`). The handlers are in `system/` and `auth/`.
 from typing import Final
 
 from aspenfs.features.secrets.core.auth.methods import METHODS
+from aspenfs.features.secrets.core.identity import routes as identity_routes
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.schema import ANY, NONE, ApiRoute, Fields, RouteMatch, RouteTable
 
@@ -19,6 +20,7 @@ ROUTE_PREFIXES: Final = {
     "wrapping": "sys/wrapping",
     "token": "auth/token",
     "unix": "auth/unix",
+    "identity": "identity",
     **{kind: method.prefix for kind, method in METHODS.items()},
 }
 _EITHER: Final = (True, False)
@@ -204,6 +206,7 @@ ROUTES: Final = RouteTable(
     # the handler refuses unknown fields.
     ApiRoute("auth/unix/users", list=NONE),
     ApiRoute("auth/unix/users/{name}", read=NONE, create=ANY, update=ANY, delete=NONE),
+    *identity_routes.ROUTES,
     # auth methods; several types may share their routes
     *dict.fromkeys(route for method in METHODS.values() for route in method.routes),
 )
@@ -211,6 +214,7 @@ ROUTES: Final = RouteTable(
 FOLDED: Final = (
     "sys/policies/acl/{name*}",
     "sys/policy/{name*}",
+    *identity_routes.FOLDED,
     *(path for method in METHODS.values() for path in method.folded),
 )
 

@@ -21,6 +21,10 @@ from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.auth.users import UnixUsers
 from aspenfs.features.secrets.core.auth.wrapping import Wrapping
 from aspenfs.features.secrets.core.executor import Executor, run_inline
+from aspenfs.features.secrets.core.identity.engine import IdentityEngine
+from aspenfs.features.secrets.core.identity.index import IDENTITY, IdentityIndex
+from aspenfs.features.secrets.core.identity.people import Accounts, People, no_accounts
+from aspenfs.features.secrets.core.identity.rows import IdentityRows
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable, Tuning
 from aspenfs.features.secrets.core.pki import PkiEngine
@@ -86,6 +90,7 @@ class UnsealedCore:
         system_engine: SecretsEngine,
         fetch: Fetch = no_fetch,
         login_work: Executor = run_inline,
+        accounts: Accounts = no_accounts,
     ) -> None:
         self._login_work = login_work
         self._store, self._seal, self._realm = store, seal, realm
@@ -95,6 +100,8 @@ class UnsealedCore:
         self.path_hashes = PathHashes(system, entropy)
         self.audit_devices = AuditDevices(system)
         self.users = UnixUsers(self.storage_of(USERS))
+        identities = IdentityRows(self.storage_of(IDENTITY), IdentityIndex(store), clock, entropy)
+        self.people = People(identities, self.users, accounts)
         self.tokens = Tokens(
             self.storage_of(TOKENS),
             clock,
@@ -103,19 +110,23 @@ class UnsealedCore:
             sudo=self._has_sudo,
             tuned=self.tuning,
             login_terms=self._login_terms,
+            person_of=self.people.of_token,
         )
         self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
         self.leases = SecretLeases(self.storage_of(LEASES), clock, entropy, self)
+        self.mounts = MountTable(
+            system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, KEYS, IDENTITY]
+        )
         self._fixed: Mapping[str, SecretsEngine] = {
-            SYSTEM.path: system_engine,
-            TOKENS.path: self.tokens,
-            USERS.path: self.users,
-            WRAPPING.path: self.wrapping,
-            LEASES.path: self.leases,
-            KEYS.path: PlainKeys(store),
+            SYSTEM.storage: system_engine,
+            TOKENS.storage: self.tokens,
+            USERS.storage: self.users,
+            WRAPPING.storage: self.wrapping,
+            LEASES.storage: self.leases,
+            KEYS.storage: PlainKeys(store),
+            IDENTITY.storage: IdentityEngine(store, identities, self.mounts),
         }
-        self.mounts = MountTable(system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, KEYS])
-        self.logins = Logins(self.mounts, self.tokens, clock)
+        self.logins = Logins(self.mounts, self.tokens, clock, self.people, store)
 
     def storage(self, name: bytes) -> SealedStorage:
         return SealedStorage(self._store, self._seal, self._entropy, self._realm, name)
@@ -124,8 +135,8 @@ class UnsealedCore:
         return self.storage(bytes.fromhex(mount.storage))
 
     def _make(self, mount: EngineMount) -> SecretsEngine:
-        if mount.path in self._fixed:
-            return self._fixed[mount.path]
+        if mount.storage in self._fixed:
+            return self._fixed[mount.storage]
         tuned = partial(self._tuning_of, mount.storage)
         storage = _MountStorage(self._store, self._seal, self._entropy, self._realm, mount, self.mounts)
         if mount.type == "pki":
@@ -240,6 +251,8 @@ class UnsealedCore:
         """
         await self.leases.forget_below(mount.path)
         await self.tokens.revoke_below(mount.path)
+        if mount.type in METHODS:
+            await self._fixed[IDENTITY.storage].tidy(self._clock.time_ns())  # deletes its aliases
         storage = self.storage_of(mount)
         while page := list(islice(storage.walk(), DROPPED_ROWS)):
             await storage.commit(dict.fromkeys(page))

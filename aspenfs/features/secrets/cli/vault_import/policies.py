@@ -74,6 +74,9 @@ class SourcePolicy(NamedTuple):
             return cls(text, [AclRule(path=path, allows=DENY) for path, _ in _named_paths(text)], str(error))
         if any(rule.allows & DENY and "{{" in rule.path for rule in found):
             return cls(text, found, "it denies by a template, and identities do not come over")
+        optional = [rule for rule in found if "{{" in rule.path and not rules.resolve(rule.path, "name")]
+        if any(_restricts(one, rule) for one in optional for rule in found if "{{" not in rule.path):
+            return cls(text, found, "it narrows a rule by a template whose value may be missing here")
         return cls(text, found)
 
     def at_most(self) -> Sequence[AclRule]:

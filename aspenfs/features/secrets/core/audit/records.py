@@ -18,7 +18,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.audit.chain import ChainLink
-from aspenfs.features.secrets.core.request import SecretsResponse
+from aspenfs.features.secrets.core.request import CallerIdentity, SecretsResponse
 from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import put
@@ -52,6 +52,8 @@ class AuditRecord(NamedTuple):
     remote: str = ""
     client: str = ""  # the name of a client mount
     reason: str = ""  # why a login was refused
+    entity: str = ""  # the name of the caller's entity
+    entity_id: str = ""
 
 
 class Audit(Protocol):
@@ -95,6 +97,13 @@ class AuditScope:
 
     def add(self, **fields: Any) -> None:
         self.access = self.access._replace(**fields)
+
+    def identified(self, caller: CallerIdentity) -> None:
+        """Adds the caller's token and entity to the record."""
+        if caller.person.id:
+            self.add(token=caller.token, entity=caller.person.name, entity_id=caller.person.id)
+        elif caller.token:
+            self.add(token=caller.token)
 
     def answered(self, response: SecretsResponse) -> None:
         """Adds the response's outcome to the record: its error status, or else the secret's version."""

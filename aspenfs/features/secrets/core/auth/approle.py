@@ -272,12 +272,11 @@ class AppRoles:
             if used is None:
                 raise LoginRefusal("invalid secret ID")
             secret = used
-        metadata = {**secret.metadata, "role_name": role.name}
         return Login(
             alias=role.role_id,
             parameters=replace(role, token_bound_cidrs=secret.token_cidrs or role.token_bound_cidrs),
-            metadata=metadata,
-            alias_metadata=metadata,
+            metadata={**secret.metadata, "role_name": role.name},
+            alias_metadata={"role_name": role.name},  # all secret IDs of the role share the alias
             entity=_ENTITY + role.name,
         )
 

@@ -14,15 +14,21 @@ from aspenfs.features.secrets.core.auth.method import AuthMethod, Login, LoginRe
 from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.token_rows import Token
 from aspenfs.features.secrets.core.auth.tokens import Tokens
+from aspenfs.features.secrets.core.identity.people import People
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
 from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsRequest, SecretsResponse
+from aspenfs.kv.levels import LOGINS
+from aspenfs.kv.store import Store
 from aspenfs.seams import Clock
 
 
 class Logins:
     """Serves the routes of auth methods that need no token, and checks renewals of their tokens."""
 
-    def __init__(self, mounts: MountTable, tokens: Tokens, clock: Clock) -> None:
+    def __init__(
+        self, mounts: MountTable, tokens: Tokens, clock: Clock, people: People, store: Store
+    ) -> None:
+        self._people, self._store = people, store
         self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
 
     async def attempt(
@@ -49,7 +55,14 @@ class Logins:
         cidrs = login.parameters.token_bound_cidrs if METHODS[mount.type].checks_address else ()
         if not addresses.allow(cidrs, request.caller.remote):
             raise LoginRefusal("the address is outside token_bound_cidrs")
-        wanted = SecretsResponse(auth=described(login, mount), warnings=login.warnings)
+        auth = dict(described(login, mount))
+        if self._store.level >= LOGINS:  # an AppRole logs in without that level too
+            person = await self._people.log_in(mount.accessor, login)
+            entry.add(entity=person.name, entity_id=person.id)
+            if person.is_disabled:
+                raise LoginRefusal("the identity is disabled")
+            auth["identity"] = person.id
+        wanted = SecretsResponse(auth=auth, warnings=login.warnings)
         response = await self._tokens.login(wanted, f"{mount.path}/{request.path}")
         assert response.auth is not None
         entry.add(token=response.auth["accessor"])

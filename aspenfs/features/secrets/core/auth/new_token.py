@@ -46,6 +46,11 @@ def wanted(
     if is_endless and parent is not None and parent.token.expires_ns:
         raise errors.InvalidArgument("expiring root tokens cannot create non-expiring root tokens")
     suffix = f"/{role.path_suffix}" if role is not None and role.path_suffix else ""
+    alias, person = _entity(data, role), caller.person
+    identity = person.id if person.is_linked and not alias and not is_orphan else ""
+    # An orphan, and a token that a local user makes for somebody else, do not depend on their creator.
+    is_independent = is_orphan or (alias and parent is None)
+    inherited = parent.token.creator if parent is not None else ""
     token = Token(
         accessor="",
         kind=kind,
@@ -53,7 +58,9 @@ def wanted(
         policies=policies,
         path=f"auth/token/{request.path}{suffix}",
         display_name=_display_name(fields.text(data, "display_name", "")),
-        entity=_entity(data, role) or ("" if is_orphan else caller.entity),
+        entity=alias or ("" if is_orphan else caller.entity),
+        identity=identity,
+        creator="" if is_independent else inherited or ("" if identity else person.id),
         meta=_meta(data),
         role=role.name if role is not None else "",
         parent=parent.id if parent is not None and not is_orphan else "",

@@ -71,20 +71,21 @@ def _new_node() -> _TrieNode:
 
 
 class Acl:
-    """The merged rules of a caller's policies, indexed for fast checks. `entity` is substituted into path
-    templates.
+    """The merged rules of a caller's policies, indexed for fast checks. `entity` and `values` are
+    substituted into path templates.
     """
 
-    def __init__(self, policies: Iterable[AclPolicy], entity: str = "") -> None:
-        policies = tuple(policies)
+    def __init__(
+        self, policies: Iterable[AclPolicy], entity: str = "", values: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        policies, known = tuple(policies), dict(values)
         self.is_root = any(policy.name == "root" for policy in policies)
         self._wild = _new_node()
         self._ranks: dict[str, int] = {}
         merged: dict[str, AclRule] = {}
         for policy in policies:
             for rule in policy.rules:
-                path = rules.resolve(rule.path, entity)
-                if path is not None:
+                for path in rules.paths_for(rule, entity, known):
                     merged[path] = (
                         _merge_rules(merged[path], rule) if path in merged else replace(rule, path=path)
                     )

@@ -1,6 +1,6 @@
 """Stores policies, and builds and caches the `Acl` of each caller."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 from aspenfs import errors
@@ -27,7 +27,7 @@ class PolicyStore:
     def __init__(self, storage: EngineStorage, takes_new_syntax: Callable[[], bool] = lambda: True) -> None:
         self._storage, self._takes_new_syntax = storage, takes_new_syntax
         self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
-        self._acls: Lru[tuple[Sequence[str], str], tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
+        self._acls: Lru[Hashable, tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
 
     def names(self) -> Sequence[str]:
         return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
@@ -53,8 +53,9 @@ class PolicyStore:
         AclPolicy.parse(name, text)
         if not self._takes_new_syntax() and rules.is_new_syntax(text):
             raise errors.InvalidArgument(
-                f"policy {name}: older members would misread its bare CR line ends, or an object among the "
-                "values of a parameter: upgrade all members first, or write the policy without these"
+                f"policy {name}: older members would misread its bare CR line ends, an object among the "
+                "values of a parameter, or a template of metadata, aliases or groups: upgrade all members "
+                "first, or write the policy without these"
             )
         await self._storage.commit({ROWS + name: text.encode()})
 
@@ -68,14 +69,13 @@ class PolicyStore:
         """Returns the combined rules of a caller's policies. A policy that does not exist allows nothing."""
         if "root" in identity.policies:
             return _ROOT
-        key = tuple(identity.policies), identity.entity
-        revisions = [self._revision(name) for name in identity.policies]
+        held, values = (*identity.policies, *identity.person.policies), identity.person.values
+        key = held, identity.entity, values
+        revisions = [self._revision(name) for name in held]
         known = self._acls.get(key)
         if known is not None and known[0] == revisions:
             return known[1]
-        acl = Acl(
-            [policy for name in identity.policies if (policy := await self._policy(name))], identity.entity
-        )
+        acl = Acl([policy for name in held if (policy := await self._policy(name))], identity.entity, values)
         self._acls.keep(key, (revisions, acl))
         return acl
 

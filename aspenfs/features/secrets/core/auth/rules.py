@@ -29,7 +29,12 @@ _LEGACY: Final = {  # `policy = "write"`, from before there were capabilities
 }
 _TEMPLATE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
 _BARE_CR: Final = re.compile(r"\r(?!\n)")
-_TEMPLATES: Final = ("identity.entity.name", "identity.entity.id")
+_NAME, _ID = "identity.entity.name", "identity.entity.id"
+_KNOWN: Final = re.compile(
+    r"identity\.(entity|entity\.aliases\.[^.]+|groups\.(ids|names)\..+?)\.(id|name|metadata\..+)"
+    r"|identity\.entity\.aliases\.[^.]+\.custom_metadata\..+"
+)
+_NO_VALUES: Final[Mapping[str, str]] = {}
 
 Parameters = Mapping[
     str, Sequence[str]
@@ -65,7 +70,9 @@ def as_formerly_read(text: str) -> str:
 
 def is_new_syntax(text: str) -> bool:
     """Whether release 0.2.0 would misread or refuse a valid policy: it has a comment that ends at a bare CR,
-    or an object among the values of a parameter."""
+    an object among the values of a parameter, or a template other than the name and the id."""
+    if any({*_TEMPLATE.findall(path)} - {_NAME, _ID} for path, _, _ in _paths(hcl.parse(text))):
+        return True
     if any(_lists_object(body) for _, body, _ in _paths(hcl.parse(text))):
         return True
     try:
@@ -93,16 +100,41 @@ def shown(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, default=str)
 
 
-def resolve(path: str, entity: str) -> str | None:
-    """Returns `path` with `entity` substituted for its templates.
+def value_of(template: str, entity: str, values: Mapping[str, str]) -> str:
+    """Returns a template's value for a caller with the name `entity` and `Person.values`; "" if it has none.
 
-    Returns None if it has a template and `entity` is empty, contains '/' or would act as a wildcard.
+    Without an entity, and for an AppRole, the name is also the id.
+    """
+    is_name = template == _NAME or (template == _ID and (_ID not in values or ":" in entity))
+    return entity if is_name else values.get(template, "")
+
+
+def resolve(path: str, entity: str, values: Mapping[str, str] = _NO_VALUES) -> str | None:
+    """Returns `path` with a caller's values substituted for its templates.
+
+    Returns None if a value is missing, or would be more than literal text within one segment.
     """
     if "{{" not in path:
         return path
-    if not entity or entity == "+" or "/" in entity or "*" in entity:
+    found = {template: value_of(template, entity, values) for template in _TEMPLATE.findall(path)}
+    if any(value in ("", "+", ".", "..") or "/" in value or "*" in value for value in found.values()):
         return None
-    return _TEMPLATE.sub(lambda _: entity, path)
+    return _TEMPLATE.sub(lambda match: found[match[1]], path)
+
+
+def paths_for(rule: AclRule, entity: str, values: Mapping[str, str]) -> Sequence[str]:
+    """Returns the paths to which a rule applies for a caller: one, or none if a template has no value.
+
+    Nobody escapes a `deny` by choosing a value that `resolve` refuses: it then applies for every value.
+    """
+    if (path := resolve(rule.path, entity, values)) is not None:
+        return (path,)
+    templates = _TEMPLATE.findall(rule.path)
+    if not rule.allows & DENY or not all(value_of(template, entity, values) for template in templates):
+        return ()
+    parts = _TEMPLATE.sub("\0", rule.path).split("/")
+    widened = "/".join(("*" if part[-1] == "*" else "+") if "\0" in part else part for part in parts)
+    return widened, rule.path.partition("{{")[0] + "*"
 
 
 def _paths(document: HclBody) -> Iterator[tuple[str, HclBody, int]]:
@@ -166,8 +198,12 @@ def _checked_path(path: str, line: int) -> str:
         if unicodedata.category(character) in ("Cc", "Cf", "Zl", "Zp") or character == "\xa0":
             refuse(line, f"the path has an invisible character, U+{ord(character):04X}")
     for template in _TEMPLATE.findall(path):
-        if template not in _TEMPLATES:
-            refuse(line, f"{{{{{template}}}}} is unknown; possible are {', '.join(_TEMPLATES)}")
+        if not _KNOWN.fullmatch(template):
+            refuse(
+                line,
+                f"{{{{{template}}}}} is unknown; possible are {_NAME}, {_ID} and those of metadata, "
+                "aliases and groups",
+            )
     if "{{" in _TEMPLATE.sub("", path):
         refuse(line, "a {{ without }}")
     if not path:

@@ -37,7 +37,8 @@ TOKENS_KEPT: Final = 10_000  # parsed ones
 ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generate-root; no cutoff applies
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
-_NEWER: Final = ("login",)  # fields that release 0.2.0 cannot read, so a row has them only if they are set
+# Release 0.2.0 cannot read these fields, so a row has them only if they are set.
+_NEWER: Final = ("login", "identity", "creator")
 _SECRET_BYTES: Final = 24
 TOKEN_CHARACTERS: Final = len("hvs.") + _SECRET_BYTES * 4 // 3
 _ACCESSOR_BYTES: Final = 18
@@ -53,7 +54,8 @@ class Token:
 
     `uses` is the number of uses left; 0 means unlimited. `expires_ns` is 0 if it never expires. `max_ttl_s`
     limits renewals, counted from the creation; 0 means the system's limit. `parent` is the parent's ID, or ""
-    for an orphan. `login` is what its auth method checks again at a renewal.
+    for an orphan. `login` is what its auth method checks again at a renewal. `identity` is the id of its
+    entity, and `entity` only a name. `creator` is another entity, with which the token is disabled.
     """
 
     accessor: str
@@ -76,6 +78,8 @@ class Token:
     uses: int = 0
     cidrs: Sequence[str] = field(default_factory=tuple)
     login: dict[str, str] = field(default_factory=dict)
+    identity: str = ""
+    creator: str = ""
 
 
 @dataclass(frozen=True, slots=True)

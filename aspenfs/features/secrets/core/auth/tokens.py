@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.audit.records import AuditScope
 from aspenfs.features.secrets.core.auth import addresses, names, new_token
 from aspenfs.features.secrets.core.auth.batch_tokens import is_batch
 from aspenfs.features.secrets.core.auth.leases import LeaseHolder
@@ -25,7 +26,9 @@ from aspenfs.features.secrets.core.mounts import Tuning, capped_warning
 from aspenfs.features.secrets.core.request import (
     DONE,
     JSON,
+    NOBODY,
     CallerIdentity,
+    Person,
     SecretsOperation,
     SecretsRequest,
     SecretsResponse,
@@ -42,6 +45,7 @@ _PATHS: Final = (
 )  # fmt: skip
 Sudo = Callable[[CallerIdentity, str], Awaitable[bool]]
 Tuned = Callable[[str], Awaitable[Tuning | None]]
+PersonOf = Callable[[Token], Awaitable[Person]]
 LoginTerms = Callable[[Token, CallerIdentity], Awaitable[JSON]]
 
 
@@ -63,6 +67,16 @@ async def same_terms(token: Token, caller: CallerIdentity) -> JSON:
     return {"ttl": token.ttl_s, "max_ttl": token.max_ttl_s, "period": token.period_s}
 
 
+async def nobody(token: Token) -> Person:
+    """Returns no entity: the `PersonOf` callback when there are no identities."""
+    return NOBODY
+
+
+def check_enabled(person: Person) -> None:
+    if person.is_disabled:
+        raise errors.AccessDenied("permission denied: this identity is disabled or deleted")
+
+
 async def nothing_ends(accessors: Sequence[str]) -> None:
     """Does nothing: the `Ended` callback when no secret leases depend on tokens."""
 
@@ -78,7 +92,7 @@ class Tokens:
     whether a caller has that capability on a path of this mount; it may then grant policies that it lacks.
     `tuned` returns the limits of the mount that contains a path, or None. `login_terms` returns what the role
     of a login's token grants now, with the keys that `login` reads; it raises InvalidArgument if the role is
-    gone.
+    gone. `person_of` returns the entity behind a token.
     """
 
     def __init__(
@@ -91,17 +105,21 @@ class Tokens:
         sudo: Sudo = only_root,
         tuned: Tuned = untuned,
         login_terms: LoginTerms = same_terms,
+        person_of: PersonOf = nobody,
     ) -> None:
+        self.person_of = person_of
         self._clock, self._sudo, self._tuned, self._login_terms = clock, sudo, tuned, login_terms
         self._rows = TokenRows(storage, clock, entropy, ended, self._is_mounted)
         self._roles = TokenRoles(storage)
 
-    async def authenticate(self, token: str, remote: str = "", *, is_use: bool = True) -> CallerIdentity:
+    async def authenticate(
+        self, token: str, remote: str = "", *, is_use: bool = True, entry: AuditScope | None = None
+    ) -> CallerIdentity:
         """Returns the identity of a caller who presents `token` from the address `remote`. Consumes a use if
         `is_use`.
 
         Raises AccessDenied if the token is unknown, no longer valid, a wrapping token, or bound to other
-        addresses.
+        addresses, or if its identity is disabled; `entry` then records whose it is.
         """
         shown = clean(token)
         found = await self._rows.find(shown) if shown else None
@@ -111,26 +129,47 @@ class Tokens:
             raise errors.AccessDenied("permission denied: this token wraps an answer; unwrap it")
         if not addresses.allow(found.token.cidrs, remote):
             raise errors.AccessDenied("permission denied: the token is not for use from this address")
-        used = await self._rows.use(found) if is_use else found.token
+        identity = await self._identity(found.token, shown, remote)
+        if entry is not None:
+            entry.identified(identity)
+        check_enabled(identity.person)
+        if is_use:
+            await self._rows.use(found)
+        return identity
+
+    async def _identity(self, token: Token, shown: str = "", remote: str = "") -> CallerIdentity:
+        person = await self.person_of(token)
         return CallerIdentity(
-            name=f"token {used.accessor}" if used.accessor else f"batch token {used.display_name}",
-            policies=tuple(used.policies),
-            entity=used.entity,
-            token=used.accessor,
-            display_name=used.display_name,
-            metadata=used.meta or {},
+            name=f"token {token.accessor}" if token.accessor else f"batch token {token.display_name}",
+            policies=tuple(token.policies),
+            entity=person.name_for(token.entity),
+            token=token.accessor,
+            metadata=token.meta or {},
             shown=shown,
             remote=remote,
+            person=person,
         )
+
+    async def identity_in(self, data: JSON, name: str) -> CallerIdentity:
+        """Returns the identity of the token that the field `name`, "token" or "accessor", denotes. It has no
+        policies if it is disabled. Raises InvalidArgument if there is no such token.
+        """
+        found = await self._by_accessor(data) if name == "accessor" else (await self._named(data))[0]
+        if found is None:
+            raise errors.InvalidArgument("invalid token: it is unknown, expired or revoked")
+        identity = await self._identity(found.token)
+        return CallerIdentity(name=identity.name) if identity.person.is_disabled else identity
 
     async def wrapper(self, shown: str, *, take: bool) -> Token | None:
         """Looks up an unused wrapping token; returns None if `shown` is not one.
 
-        With `take`, the token is consumed; of several concurrent callers, only one gets it.
+        With `take`, the token is consumed; of several concurrent callers, only one gets it. Raises
+        AccessDenied if the identity that it was made for is disabled.
         """
         found = await self._rows.find(clean(shown))
         if found is None or names.INTERNAL_POLICY not in found.token.policies:
             return None
+        check_enabled(await self.person_of(found.token))
         try:
             return await self._rows.use(found) if take else found.token
         except errors.AccessDenied:
@@ -151,9 +190,9 @@ class Tokens:
             token = replace(token, renewable=False)
         if token.kind == "batch":
             token = replace(token, renewable=False)
-            return CreatedToken(self._auth(token, await self._rows.seal(token)), token, warnings)
+            return CreatedToken(await self._auth(token, await self._rows.seal(token)), token, warnings)
         shown, token = await self._rows.add(token, secret, parent)
-        return CreatedToken(self._auth(token, shown), token, warnings)
+        return CreatedToken(await self._auth(token, shown), token, warnings)
 
     async def login(self, response: SecretsResponse, path: str) -> SecretsResponse:
         """Creates the token that an auth method's `response.auth` describes, and returns the response with
@@ -175,6 +214,7 @@ class Tokens:
                 policies=policies,
                 display_name=auth.get("display_name", ""),
                 entity=auth.get("entity", ""),
+                identity=auth.get("identity", ""),
                 meta=dict(auth.get("metadata") or {}),
                 login=dict(auth.get("login") or {}),
                 ttl_s=auth.get("ttl", 0),
@@ -244,7 +284,7 @@ class Tokens:
             case "lookup" | "lookup-self":
                 return await self._lookup(data if first == "lookup" else {}, caller)
             case "lookup-accessor":
-                return SecretsResponse(data=self._show(await self._by_accessor(data), ""))
+                return SecretsResponse(data=await self._show(await self._by_accessor(data), ""))
             case "renew" | "renew-self" | "renew-accessor":
                 return await self._renew(first, data, caller)
             case "tidy":
@@ -291,11 +331,11 @@ class Tokens:
 
     async def _lookup(self, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         if not data.get("token"):
-            return SecretsResponse(data=self._show(await self._own(caller), caller.shown))
+            return SecretsResponse(data=await self._show(await self._own(caller), caller.shown))
         found, shown = await self._named(data)
         if found is None:
             raise errors.AccessDenied("bad token")
-        return SecretsResponse(data=self._show(found, shown))
+        return SecretsResponse(data=await self._show(found, shown))
 
     # --- creating ---
 
@@ -309,6 +349,7 @@ class Tokens:
                 raise errors.InvalidArgument("restricted use token cannot generate child tokens")
             sudo = await self._sudo(request.caller, request.path)
             token, warnings = new_token.wanted(request, role, parent, sudo)
+            check_enabled(await self.person_of(token))
             secret = clean(fields.text(request.data, "id", ""))
             if secret:
                 new_token.check_own_id(secret, token, sudo)
@@ -371,12 +412,13 @@ class Tokens:
             _need_service(found, "renewed")
             if not found.token.renewable or found.token.uses == SPENT:
                 raise errors.InvalidArgument("lease is not renewable")
+            check_enabled(await self.person_of(found.token))
             renewed, warnings = await self._renewed(found.token, increment, caller)
             try:
                 await self._rows.change(found, renewed)
             except errors.Conflict:
                 continue
-            return SecretsResponse(auth=self._auth(renewed, shown), warnings=warnings)
+            return SecretsResponse(auth=await self._auth(renewed, shown), warnings=warnings)
 
     async def _revoke(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         if path == "revoke-accessor":
@@ -399,28 +441,29 @@ class Tokens:
     def _left_s(self, token: Token) -> int:
         return max(0, token.expires_ns - self._clock.time_ns()) // SECOND_NS
 
-    def _auth(self, token: Token, shown: str) -> dict[str, Any]:
+    async def _auth(self, token: Token, shown: str) -> dict[str, Any]:
         """Returns Vault's `auth` object for a token. `lease_duration` is the TTL granted, not the
         time left.
         """
-        since = token.renewed_ns or token.created_ns
+        since, person = token.renewed_ns or token.created_ns, await self.person_of(token)
         return {
             "client_token": shown,
             "accessor": token.accessor,
-            "policies": list(token.policies),
+            "policies": sorted({*token.policies, *person.policies}),
+            **({"identity_policies": list(person.policies)} if person.policies else {}),
             "token_policies": list(token.policies),
             "metadata": token.meta,
             "lease_duration": (token.expires_ns - since) // SECOND_NS if token.expires_ns else 0,
             "renewable": token.renewable,
-            "entity_id": token.entity,
+            "entity_id": _entity_id(token, person),
             "token_type": token.kind,
             "orphan": not token.parent,
             "mfa_requirement": None,
             "num_uses": token.uses,
         }
 
-    def _show(self, found: StoredToken, shown: str) -> dict[str, Any]:
-        token = found.token
+    async def _show(self, found: StoredToken, shown: str) -> dict[str, Any]:
+        token, person = found.token, await self.person_of(found.token)
         answer: dict[str, Any] = {
             "id": shown,
             "accessor": token.accessor,
@@ -436,7 +479,7 @@ class Tokens:
             "expire_time": fields.show_time(token.expires_ns) or None,
             "ttl": self._left_s(token),
             "explicit_max_ttl": token.explicit_max_ttl_s,
-            "entity_id": token.entity,
+            "entity_id": _entity_id(token, person),
             "renewable": token.renewable,
             "type": token.kind,
         }
@@ -444,7 +487,12 @@ class Tokens:
             answer["last_renewal"] = fields.show_time(token.renewed_ns)
             answer["last_renewal_time"] = token.renewed_ns // SECOND_NS
         optional = {"role": token.role, "period": token.period_s, "bound_cidrs": list(token.cidrs)}
+        optional["identity_policies"] = list(person.policies)
         return answer | {name: value for name, value in optional.items() if value}
+
+
+def _entity_id(token: Token, person: Person) -> str:
+    return person.id if person.is_linked else token.identity or token.entity
 
 
 def _with_expiry(

@@ -38,8 +38,11 @@ class Wrapping:
     def __init__(self, storage: EngineStorage, clock: Clock, tokens: Tokens) -> None:
         self._storage, self._clock, self._tokens = storage, clock, tokens
 
-    async def cover(self, response: SecretsResponse, ttl_s: int, path: str) -> SecretsResponse:
-        """Wraps the response to the full path `path` for `ttl_s` seconds.
+    async def cover(
+        self, response: SecretsResponse, ttl_s: int, path: str, entity: str = ""
+    ) -> SecretsResponse:
+        """Wraps the response to the full path `path` for `ttl_s` seconds. It cannot be unwrapped while the
+        entity with the id `entity` is disabled.
 
         Returns it unchanged if `ttl_s` is 0, or if it is an error or already wrapped.
         """
@@ -49,9 +52,11 @@ class Wrapping:
             return response
         if response.errors or response.wrap_info is not None:
             return response
-        return await self._wrap(_packed(response), ttl_s, path, response.auth)
+        return await self._wrap(_packed(response), ttl_s, path, response.auth, entity)
 
-    async def _wrap(self, answer: bytes, ttl_s: int, path: str, auth: JSON | None) -> SecretsResponse:
+    async def _wrap(
+        self, answer: bytes, ttl_s: int, path: str, auth: JSON | None, entity: str
+    ) -> SecretsResponse:
         made, token, warnings = await self._tokens.create(
             Token(
                 accessor="",
@@ -62,6 +67,7 @@ class Wrapping:
                 ttl_s=ttl_s,
                 explicit_max_ttl_s=ttl_s,
                 uses=1,
+                creator=entity,
             )
         )
         try:
@@ -121,7 +127,9 @@ class Wrapping:
         await self._storage.commit({place: None})
         if request.path == "unwrap":
             return _unpacked(entry.value)
-        return await self._wrap(entry.value, token.ttl_s, token.path, _unpacked(entry.value).auth)
+        return await self._wrap(
+            entry.value, token.ttl_s, token.path, _unpacked(entry.value).auth, token.creator
+        )
 
     async def exists(self, path: str) -> bool:
         return True

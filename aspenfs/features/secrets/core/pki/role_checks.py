@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.auth import rules
 from aspenfs.features.secrets.core.pki import names
 from aspenfs.features.secrets.core.pki.keys import KeyKind
 from aspenfs.features.secrets.core.pki.names import for_message, glob
@@ -17,7 +18,7 @@ from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import Address, CertificateNames, networks, other_names
 from aspenfs.features.secrets.core.request import CallerIdentity
 
-_TEMPLATE: Final = re.compile(r"\{\{\s*identity\.entity\.(name|id|metadata\.([\w-]+))\s*\}\}")
+_TEMPLATE: Final = re.compile(r"\{\{\s*(identity\.(?:entity\.metadata\.([\w-]+)|[^{}\s]+))\s*\}\}")
 _PLAIN: Final = re.compile(r"[\w.@+-]+", re.ASCII)  # nothing that means something in a pattern, path or URL
 _LOCAL: Final = ("localhost", "localdomain")
 
@@ -125,10 +126,11 @@ def expand_identity_template(template: str, caller: CallerIdentity) -> str | Non
     Returns None if a value is missing or has special characters: a caller named `*` must not match every
     name.
     """
-    known = {"name": caller.entity, "id": caller.entity}
-    found = template
+    found, values = template, dict(caller.person.values)
+    # A token's own metadata counts only for AppRoles and callers without an entity: its creator chooses it.
+    own = caller.metadata if not caller.person.is_linked or ":" in caller.entity else {}
     for match in _TEMPLATE.finditer(template):
-        value = caller.metadata.get(match[2], "") if match[2] else known[match[1]]
+        value = rules.value_of(match[1], caller.entity, values) or own.get(match[2] or "", "")
         if not _PLAIN.fullmatch(value):
             return None
         found = found.replace(match[0], value)

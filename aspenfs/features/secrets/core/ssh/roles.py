@@ -139,7 +139,7 @@ def _split(text: str) -> Sequence[str]:
 
 
 def _filled(template: str, caller: CallerIdentity) -> str | None:
-    return rules.resolve(template, caller.entity)
+    return rules.resolve(template, caller.entity, dict(caller.person.values))
 
 
 def _names(text: str, is_template: bool, caller: CallerIdentity) -> list[str]:

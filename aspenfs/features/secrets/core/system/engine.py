@@ -175,11 +175,9 @@ class SystemEngine:
             case "capabilities-self":
                 return await _capabilities(opened, request.caller, data)
             case "capabilities":
-                return await _capabilities(
-                    opened, await _token_identity(opened, "lookup", "token", data), data
-                )
+                return await _capabilities(opened, await opened.tokens.identity_in(data, "token"), data)
             case "capabilities-accessor":
-                holder = await _token_identity(opened, "lookup-accessor", "accessor", data)
+                holder = await opened.tokens.identity_in(data, "accessor")
                 return await _capabilities(opened, holder, data)
             case _:
                 raise no_route(f"sys/{request.path}")
@@ -220,20 +218,6 @@ def _decode_policy(policy: str) -> str:
     with suppress(ValueError):
         return fields.from_base64(policy).decode() or policy
     return policy
-
-
-async def _token_identity(opened: UnsealedCore, lookup: str, name: str, data: JSON) -> CallerIdentity:
-    """Returns the identity of the token in the field `name`, found through the path `lookup` of
-    auth/token.
-    """
-    try:
-        answer = await opened.tokens.handle(
-            SecretsRequest(SecretsOperation.UPDATE, lookup, {name: fields.text(data, name)})
-        )
-    except errors.AccessDenied:  # 403 would mean the caller's own token
-        raise errors.InvalidArgument("invalid token: it is unknown, expired or revoked") from None
-    known = answer.data or {}
-    return CallerIdentity(name="token", policies=known["policies"], entity=known["entity_id"])
 
 
 async def _capabilities(opened: UnsealedCore, holder: CallerIdentity, data: JSON) -> SecretsResponse:

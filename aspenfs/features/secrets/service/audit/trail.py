@@ -100,7 +100,7 @@ class AuditTrail:
                 raise self._refusal(error) from None
 
     def write(self, access: AuditRecord) -> None:
-        is_stranger = access.result != OK or (access.uid is None and not access.token)
+        is_stranger = access.result != OK or (access.uid is None and not access.token and not access.entity)
         if is_stranger and not self._strangers.take(self._clock.monotonic_ns()):
             self._left_out += 1
             return
@@ -123,14 +123,19 @@ class AuditTrail:
         return errors.Unavailable(f"{told}: {error.strerror}")
 
     def _fields(self, access: AuditRecord) -> str:
-        operation, path, result, version, revision, uid, gid, pid, token, remote, client, reason = access
+        operation, path, result, version, revision, uid, gid, pid, token, remote, client = access[:11]
         name = quoted(self._names.find(pid)) if pid else '""'
         return (
             f'"time":"{self._time()}","uid":{_number(uid)},"gid":{_number(gid)},"pid":{_number(pid or None)},'
             f'"command":{name},"token":{quoted(token)},"remote":{quoted(remote)},"operation":"{operation}",'
             f'"path":{quoted(path)},"version":{version or "null"},"result":"{result}","revision":{revision}'
             + (f',"client":{quoted(client)}' if client else "")
-            + (f',"reason":{quoted(reason)}' if reason else "")
+            + (f',"reason":{quoted(access.reason)}' if access.reason else "")
+            + (
+                f',"entity":{quoted(access.entity)},"entity_id":{quoted(access.entity_id)}'
+                if access.entity
+                else ""
+            )
             + (f',"left_out":{self._left_out}' if self._left_out else "")
         )
 

@@ -273,7 +273,7 @@ def test_no_set_of_random_policies_allows_more_after_an_import() -> None:
                 rule(choose(patterns), choose(["read", "list", "read list", "deny", ""]), limit)
                 for _ in range(2)
             )
-            templated = true[name].replace("/b", "/{{identity.entity.metadata.b}}")
+            templated = true[name].replace("/b", "/{{identity.unknown}}")
             shown[name] = choose([true[name]] * 4 + [true[name] + UNKNOWN, templated])
             if "/" not in name and choose([False] * 4 + [True]):
                 ours[name] = rule("elsewhere")

@@ -86,7 +86,7 @@ def test_a_record_names_who_asked_and_hides_the_path() -> None:
         await secrets("update", "secret/data/a", {"data": {}}, token=token)
         await secrets("read", "secret/data/a", token=secrets.root_token)
         denied, written, read = trail.records
-        assert denied[5:] == (1000, 100, 4242, "", "192.0.2.1", "")
+        assert denied[5:11] == (1000, 100, 4242, "", "192.0.2.1", "")
         assert written.token
         assert written.token != token
         assert read.token == accessor["accessor"]

@@ -113,7 +113,7 @@ def test_mounts_are_listed_tuned_and_removed() -> None:
         await secrets("delete", "sys/mounts/team")
         assert not secrets.store.range(start, prefix_end(start))
         assert "team/" not in await data(secrets, "read", "sys/mounts")
-        for body in ({"type": "ssh"}, {"type": "kv", "options": {"version": "3"}}, {}):
+        for body in ({"type": "totp"}, {"type": "kv", "options": {"version": "3"}}, {}):
             with pytest.raises(errors.InvalidArgument):
                 await secrets("update", "sys/mounts/x", body)
         for path in ("absent/tune", "absent"):
