@@ -34,8 +34,8 @@ from aspenfs.fuse import mounts
 from aspenfs.host import installation_guard, installed
 from aspenfs.host.display import loss_text
 from aspenfs.host.paths import StateDirectory
+from aspenfs.limits import FREE_SHARE_MIN
 
-_FREE_SHARE_MIN: Final = 0.05  # of the disk under the state directory
 _TIMEOUT_S: Final = 10.0  # unless --timeout is given; short, because the daemon may be hanging
 _MEMBERS_SHOWN: Final = 9  # on the first screen
 _PATHS_SHOWN: Final = 3  # of each loss, on the first screen
@@ -154,7 +154,7 @@ def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Clus
             case mounts.MountState.SERVED:
                 pass
     disk = os.statvfs(directory.path)
-    is_low = disk.f_bavail < disk.f_blocks * _FREE_SHARE_MIN
+    is_low = disk.f_bavail < disk.f_blocks * FREE_SHARE_MIN
     if is_low and daemon.get("state") != "full" and "client" not in daemon:
         problems.append(
             ClusterProblem(

@@ -20,6 +20,7 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.status.cluster import ChunkFacts
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.system import SystemEntropy
+from aspenfs.limits import FREE_SHARE_MIN
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.vfs.tree import Usage
 
@@ -78,7 +79,7 @@ class ChunkParts:
             sync=self.sync,
             disk_size=self._disk_size,
         )
-        self.collection = GarbageCollection(port, chunk_store, store.space.note_collection)
+        self.collection = GarbageCollection(port, chunk_store, store.space.note_collection, self._room)
 
     def usage(self) -> Usage:
         """Returns the size and free space that statfs(2) reports."""
@@ -89,6 +90,11 @@ class ChunkParts:
     def facts(self) -> ChunkFacts:
         status = self.replicator.status()
         return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room)
+
+    def _room(self) -> int:
+        total, free = self._disk_size()
+        is_tight = free < total * FREE_SHARE_MIN or self._store.space.is_full
+        return free + self._store.space.reserve_bytes if is_tight else 0
 
     def _disk_size(self) -> tuple[int, int]:
         disk = os.statvfs(self._path)

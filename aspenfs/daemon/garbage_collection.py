@@ -10,18 +10,22 @@ from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.host.periodic import repeat
+from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB
 
 PERIOD_S: Final = 2.0
 COLLECTIONS_MAX: Final = 20  # of a hundred chunks, each time
 SEARCH_ROWS: Final = 200  # in one turn of the loop, some 1 ms
 SEARCH_PAUSE_S: Final = 0.01
+LIVE_SHARE_MAX: Final = 0.5  # of a segment that is compacted, so that no more is copied than is freed
+TIGHT_LIVE_SHARE_MAX: Final = 0.9  # the same on a disk that is nearly full
+_SPARE_BYTES: Final = 4 * MIB  # for the state, while a segment is copied
 
 
 class GarbageCollection:
     """The background task that collects unreferenced chunks.
 
     `on_compaction` is called after each compaction: with the NoSpace error if the disk was full, otherwise
-    with None.
+    with None. `room` returns the bytes that a compaction can use if the disk is nearly full, and otherwise 0.
     """
 
     def __init__(
@@ -29,10 +33,11 @@ class GarbageCollection:
         chunks: RefcountedChunks,
         chunk_store: ChunkStore,
         on_compaction: Callable[[errors.NoSpace | None], object],
+        room: Callable[[], int] = lambda: 0,
     ) -> None:
         self.garbage, self.chunk_store, self.on_compaction = chunks.garbage, chunk_store, on_compaction
         self._collector = ChunkCollector(chunks)
-        self._must_compact = True
+        self._room, self._must_compact, self._compacted_share = room, True, LIVE_SHARE_MAX
         self._next_row: bytes | None = b""  # of the search for candidates under way; None: there is none
 
     async def run(self) -> None:
@@ -61,13 +66,15 @@ class GarbageCollection:
                 break
             self._must_compact = True
             await trio.lowlevel.checkpoint()
-        if self._must_compact:
-            await self._compact()
+        fitting = (self._room() - _SPARE_BYTES) / CHUNK_SEGMENT_BYTES
+        live_share_max = max(LIVE_SHARE_MAX, min(fitting, TIGHT_LIVE_SHARE_MAX))
+        if self._must_compact or live_share_max > self._compacted_share:
+            await self._compact(live_share_max)
 
-    async def _compact(self) -> None:
+    async def _compact(self, live_share_max: float) -> None:
         """Gives the space of deleted chunks back to the disk."""
         try:
-            for step in self.chunk_store.collect():
+            for step in self.chunk_store.collect(live_share_max=live_share_max):
                 if step.needs_sync:
                     await trio.to_thread.run_sync(self.chunk_store.sync)
                 await trio.lowlevel.checkpoint()
@@ -77,4 +84,4 @@ class GarbageCollection:
             self.on_compaction(error)
             raise
         self.on_compaction(None)
-        self._must_compact = False
+        self._must_compact, self._compacted_share = False, live_share_max

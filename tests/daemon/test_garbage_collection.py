@@ -18,7 +18,7 @@ from tests.features.files.core.volumes import CALLER, Setup
 
 @pytest.fixture
 def chunk_store(tmp_path: Path) -> Iterator[ChunkStore]:
-    store = ChunkStore.open(RealDisk(tmp_path))
+    store = ChunkStore.open(RealDisk(tmp_path), segment_bytes=2 << 20)
     yield store
     store.close()
 
@@ -31,7 +31,7 @@ def test_a_sync_that_failed_is_passed_on(chunk_store: ChunkStore) -> None:
         setup = Setup()
         await setup.volume.format()
 
-        def collect() -> Iterator[CollectStep]:
+        def collect(**_: float) -> Iterator[CollectStep]:
             raise errors.SyncFailed("lost")
 
         chunk_store.collect = collect  # type: ignore[method-assign,assignment]
@@ -48,7 +48,7 @@ def test_compaction_that_found_no_room_says_so_and_is_tried_again(chunk_store: C
         calls = 0
         told: list[errors.NoSpace | None] = []
 
-        def collect() -> Iterator[CollectStep]:
+        def collect(**_: float) -> Iterator[CollectStep]:
             nonlocal calls
             calls += 1
             if calls == 1:
@@ -62,6 +62,27 @@ def test_compaction_that_found_no_room_says_so_and_is_tried_again(chunk_store: C
         assert list(map(str, told)) == ["full", "None"]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_disk_that_gets_full_has_segments_compacted_that_are_mostly_live(chunk_store: ChunkStore) -> None:
+    digests = [chunk_store.put(bytes([number]) * 100_000) for number in range(60)]
+    chunk_store.delete(digests[::4])
+    chunk_store.sync()
+    sizes, room = [chunk_store.total_bytes], [0]
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                GarbageCollection(Setup().volume.chunks, chunk_store, nothing, lambda: room[0]).run
+            )
+            for room[0] in (0, 40 << 20, 0, 64 << 20):
+                await trio.sleep(10)
+                sizes.append(chunk_store.total_bytes)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.05))
+    assert len(set(sizes[:-1])) == 1, "too little room to copy three quarters of a segment"
+    assert sizes[-1] < sizes[0] - 900_000
 
 
 def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(chunk_store: ChunkStore) -> None:

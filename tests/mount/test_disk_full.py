@@ -145,20 +145,26 @@ def test_a_disk_that_is_filled_whenever_there_is_room_recovers_by_deleting_files
     assert_clean(small)
 
 
-def test_a_disk_that_snapshots_fill_says_so_and_recovers_by_deleting_them(small: Mount) -> None:
+def test_a_disk_that_snapshots_fill_says_so_and_recovers_by_deleting_them(small: Mount, disk: Path) -> None:
+    with (disk / "ballast").open("wb") as file:  # only so that the disk is full sooner
+        os.posix_fallocate(file.fileno(), 0, 100 * CHUNK)
     files = small.mountpoint / "files"
-    for number in range(20):
+    for number in range(40):
         write(files / f"{CHUNK}-{number}", content(number))
     kept = list(files.iterdir())
     small.aspen("snapshot", "create", "early")
-    there = fill(files, first=20)
+    there = fill(files, first=40)
     for path in kept:
         path.unlink()
+    small.kill()
+    small.start()
+    there |= fill(files, first=30_000)
+    assert refusal((files / "more").mkdir) == errno.ENOSPC
     assert wait_for(lambda: b"1 snapshot keeps" in small.aspen("status", check=False), RECOVERY_S)
     assert (small.mountpoint / f".snapshots/early/files/{CHUNK}-3").read_bytes() == content(3)
-    assert b"would free 20 MiB" in small.aspen("snapshot", "list")
+    assert b"would free 40 MiB" in small.aspen("snapshot", "list")
     small.aspen("snapshot", "delete", "early")
-    for number in range(10):
+    for number in range(20):
         until_it_writes(files / f"{CHUNK}-{50_000 + number}", content(50_000 + number))
     assert_lives(small)
     assert_intact(there)

@@ -35,6 +35,7 @@ class DiskReserve:
         self._path = directory / FILE_NAME
         self._bytes_max = bytes_max
         self.whole = False  # the file has its full size
+        self.held_bytes = 0
 
     def take(self) -> bool:
         """Allocates as much of the reserve as the disk can spare. Returns whether that is enough to admit
@@ -56,12 +57,12 @@ class DiskReserve:
             os.ftruncate(descriptor, held)
         finally:
             os.close(descriptor)
-        self.whole = held >= target
+        self.whole, self.held_bytes = held >= target, held
         return held >= least
 
     def give_up(self) -> int:
         """Releases the reserve. Returns the number of bytes freed."""
-        self.whole = False
+        self.whole, self.held_bytes = False, 0
         try:
             held = os.stat(self._path).st_size
             os.truncate(self._path, 0)
@@ -84,6 +85,10 @@ class DiskSpace:
         self._is_collection_stalled = False
         self.stall: NoSpace | None = None  # why the applier cannot write to the state
         self.refusal: NoSpace | None = None  # for writers, of chunks too, until the reserve is refilled
+
+    @property
+    def reserve_bytes(self) -> int:
+        return 0 if self._reserve is None else self._reserve.held_bytes
 
     @property
     def is_log_full(self) -> bool:

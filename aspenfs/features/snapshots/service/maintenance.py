@@ -18,11 +18,11 @@ from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.kv.snapshots import KEYSPACE
 from aspenfs.kv.types import Event
+from aspenfs.limits import FREE_SHARE_MIN
 
 SCHEDULE_S: Final = 2.0
 DROP_S: Final = 1.0
 DROP_AGAIN_S: Final = 0.01  # between two steps of a deletion, which leaves half the time to users
-_FREE_SHARE_MIN: Final = 0.05  # of a disk that is not nearly full
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # the status reports those
 
 
@@ -68,7 +68,7 @@ class SnapshotsMonitor:
                 ClusterProblem(f"the {period} snapshot that was due at {due} has not been taken", advice)
             )
         usage = self._resources.usage()
-        if count and usage.blocks_free < usage.blocks * _FREE_SHARE_MIN:
+        if count and usage.blocks_free < usage.blocks * FREE_SHARE_MIN:
             some = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
             found.append(
                 ClusterProblem(
