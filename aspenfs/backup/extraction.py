@@ -58,7 +58,8 @@ def split_path(path: str) -> list[bytes]:
                 "shares or an opener of the backup's time"
             )
         raise errors.InvalidArgument(
-            f"{path} does not begin with files/, kv/ or forge/; for another tree, {way}, and look there"
+            f"{path} does not begin with files/, kv/ or forge/: leave out the mountpoint; for another tree "
+            f"or a snapshot, {way}, and look there"
         )
     return names
 

@@ -9,9 +9,11 @@ Every byte is verified on the way, and the file gets its name only once it is co
 import contextlib
 import errno
 import os
+import signal
 import stat
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
 
+BACKUP_FILE = click.Path(readable=False, allow_dash=True)  # which the shell completes
 identity_option = click.option(
     "--identity",
     "identity_files",
@@ -74,7 +77,7 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 
 {EXIT_CODES_HELP}"""
 )
-@click.argument("file", metavar="FILE")
+@click.argument("file", metavar="FILE", type=BACKUP_FILE)
 @click.option("--verify", is_flag=True, help="Read FILE, which is there, from its first byte to its last.")
 @identity_option
 @click.option("--compress", is_flag=True, help="Compress it with zstd.")
@@ -107,6 +110,7 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
     default="0",
     help="Leave out the chunks that the object store has, and keep them there for this time, such as 30d.",
 )
+@click.option("-q", "--quiet", is_flag=True, help="Print only errors, as for cron.")
 @json_option
 @click.pass_obj
 def backup(
@@ -121,17 +125,18 @@ def backup(
     stale: bool,
     skip_damaged: bool,
     keep_ms: int,
+    quiet: bool,
     as_json: bool,
 ) -> None:
     """Write the whole cluster into FILE (- is stdout), while it serves."""
     is_encrypted = bool(recipients or recipient_files)
     if verify and (force or stale or skip_damaged or keep_ms or compress or is_encrypted):
-        raise click.UsageError("--verify only reads: it goes with no other option but --identity and --json")
+        raise click.UsageError("--verify only reads: it goes with no option that changes a backup")
     if identity_files and not verify:
         raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
     with failures():
         identities, keys = read_identities(identity_files), _read_recipients(recipients, recipient_files)
-        with ProgressReporter(quiet=as_json) as reporter:
+        with ProgressReporter(quiet=quiet or as_json) as reporter, interrupted_by_signals():
             if verify:
                 header, end, lost = _verify(file, identities, reporter)
             else:
@@ -140,7 +145,8 @@ def backup(
                 encode = partial(encoding.encode, compress=compress, recipients=keys, entropy=SystemEntropy())
                 header, end, lost = _take(settings, file, force, encode, reporter, **params)
     form = ", compressed" * compress + ", encrypted" * is_encrypted
-    _print_result(file, header, end, lost, verify, form, as_json)
+    if as_json or lost or not quiet:
+        _print_result(file, header, end, lost, verify, form, as_json)
     if lost:
         sys.exit(EXIT_REFUSED)
 
@@ -246,7 +252,7 @@ def _print_result(
         else:
             print_json(summary)
         return
-    name, verb = "the backup" if file == "-" else file, "is whole" if verified else f"written{form}"
+    name, verb = "backup" if file == "-" else file, "is whole" if verified else f"written{form}"
     for line in (
         f"{name} {verb}: {header.cluster}, revision {header.index}, {local_time(header.created_ns)}",
         f"  {end.rows:,} rows, {end.blobs:,} chunks, {format_size(end.row_bytes + end.blob_bytes)}",
@@ -289,6 +295,28 @@ def print_lost(lost: tuple[tuple[bytes, str], ...]) -> None:
 
 
 @contextlib.contextmanager
+def interrupted_by_signals() -> Generator[None, None, None]:
+    """Makes SIGTERM and SIGHUP unwind the block first, which removes its half-written files."""
+    caught: list[int] = []
+
+    def unwind(number: int, _: object) -> None:
+        caught.append(number)
+        raise KeyboardInterrupt
+
+    numbers = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) == signal.SIG_DFL]
+    numbers *= threading.current_thread() is threading.main_thread()
+    try:
+        for number in numbers:
+            signal.signal(number, unwind)
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+        if caught:
+            signal.raise_signal(caught[0])
+
+
+@contextlib.contextmanager
 def open_input(file: str, identities: "Sequence[AgeIdentity]" = ()) -> Generator[Readable, None, None]:
     """Provides the plain backup in `file`, or on stdin for -, in whichever form that has."""
     with contextlib.nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
@@ -314,7 +342,10 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
         return
     if target.exists() and not force:
         raise _exists(file)
-    descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", suffix=".partial", dir=target.parent)
+    try:
+        descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", suffix=".partial", dir=target.parent)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(target.parent)) from None
     draft = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as writing:

@@ -18,8 +18,10 @@ from aspenfs.backup.restore import restore as restore_from
 from aspenfs.backup.verification import Readable
 from aspenfs.cli import bucket_login
 from aspenfs.cli.backup import (
+    BACKUP_FILE,
     describe_backup,
     identity_option,
+    interrupted_by_signals,
     open_input,
     print_lost,
     progress_callback,
@@ -69,7 +71,7 @@ With --list and --json, for each entry: {{"name", "mode", "uid", "gid", "size", 
 
 {EXIT_CODES_HELP}"""
 )
-@click.argument("file", metavar="FILE")
+@click.argument("file", metavar="FILE", type=BACKUP_FILE)
 @click.option(
     "--state-dir",
     "own_state_dir",
@@ -107,12 +109,12 @@ def restore(
             "--path and --list make no cluster: leave out --state-dir, --name and --chunks"
         )
     if to is not None and (lists or path is None):
-        raise click.UsageError("--to goes with --path, and not with --list")
+        raise click.UsageError("--list writes nothing: leave out --to" if lists else "--to needs --path")
     with failures():
         names = extraction.split_path(path or "")
         if path is not None and not (names or lists):
             raise click.UsageError("--path needs a path below files/, kv/ or forge/, or one of these")
-        with open_input(file, read_identities(identity_files)) as source:
+        with open_input(file, read_identities(identity_files)) as source, interrupted_by_signals():
             if lists:
                 return _list(source, file, names, as_json)
             if names:
@@ -157,7 +159,8 @@ def _restore(
         try:
             making = StateDirectorySetup(directory)
         except errors.Busy as error:
-            raise Failure(str(error), advice="restore it into a directory that nobody uses") from error
+            advice = "--path takes one path out of the backup; --state-dir DIR makes a new cluster elsewhere"
+            raise Failure(f"a daemon is using {directory.path}", advice=advice) from error
         with making:
             reporter.say("reading")
             made = restore_from(

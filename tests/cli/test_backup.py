@@ -4,6 +4,8 @@ import errno
 import io
 import json
 import os
+import signal
+import socket
 import stat
 import subprocess
 import threading
@@ -32,6 +34,7 @@ from tests.backup.test_online_backup import damage
 from tests.backup.test_quorum_recovery import a_survivor
 from tests.cluster.store.test_replay_floor import Node
 from tests.control.controlled import Daemon, short_directory
+from tests.mount.mounting import BIN
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 
@@ -157,11 +160,25 @@ def test_what_is_not_whole_leaves_no_file(place: Path, sender: Sender, tmp_path:
     assert os.listdir(tmp_path) == []
 
 
+def test_sigterm_leaves_no_file(place: Path, tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(str(StateDirectory(place).control_socket))
+        silent.listen()
+        silent.settimeout(30)
+        words = [BIN / "aspen", "--state-dir", place, "backup", tmp_path / "x"]
+        with subprocess.Popen(words) as process, silent.accept()[0]:
+            assert os.listdir(tmp_path)
+            process.terminate()
+            assert process.wait() == -signal.SIGTERM
+    assert os.listdir(tmp_path) == []
+
+
 def test_stdout_gets_the_bytes_and_nothing_else(place: Path, sender: Sender, whole: bytes) -> None:
     result = run(place, "backup", "-")
     assert result.exit_code == 0
     assert result.stdout_bytes == whole
-    assert "the backup written" in result.stderr
+    assert "backup written" in result.stderr
+    assert run(place, "backup", "-", "--quiet").stderr == ""
     result = run(place, "backup", "-", "--json")
     assert (result.exit_code, result.stdout_bytes, json.loads(result.stderr)["blobs"]) == (0, whole, 4)
     assert run(place, "backup", "--verify", "--force", "x").exit_code == USAGE
