@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import signal
+import sqlite3
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -92,6 +93,8 @@ def test_a_time_leads_to_the_latest_snapshot_before_it(node: Node) -> None:
     assert "No such file" in failure(node, "ls .snapshots/@yesterday/")
     assert "as old as" in refused(node, "snapshot", "diff", "@yesterday")
     assert "not a time like" in refused(node, "snapshot", "diff", "@soon")
+    ago = "aspen snapshot diff \"@$(date '+%F %T' -d '1 hour ago')\""
+    assert "+14:00: `aspen" in failure(node, f"export TZ=EAST-14 PATH={BIN}:$PATH; {ago}")
     assert "already" in refused(node, "snapshot", "create", "first")
     assert "cannot be the name" in refused(node, "snapshot", "create", "../x")
     words = {"_ASPEN_COMPLETE": "bash_complete", "COMP_WORDS": "aspen snapshot restore s", "COMP_CWORD": "3"}
@@ -188,6 +191,36 @@ def test_a_restore_overwrites_and_deletes_only_when_told(node: Node) -> None:
         aspen(node, "snapshot", "restore", "one", f"{top}/a", "--delete")
         assert contents() == ["changed:old", "gone:old"]
         assert "has no" in refused(node, "snapshot", "restore", "one", f"{top}/absent")
+    assert "such as files/a/gone" in refused(
+        node, "snapshot", "restore", "one", "files/a/b/gone", "--to", "files/a"
+    )
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_a_database_is_never_put_beside_a_journal_of_another_time(node: Node, mode: str) -> None:
+    def connect(name: str) -> closing[sqlite3.Connection]:
+        return closing(sqlite3.connect(node.mountpoint / "files" / name, isolation_level=None))
+
+    def values(name: str) -> list[tuple[int, int]]:
+        with connect(name) as one:
+            assert one.execute("pragma integrity_check").fetchall() == [("ok",)]
+            return one.execute("select n, count(*) from t group by n").fetchall()
+
+    with connect("db") as db:
+        db.executescript(f"pragma journal_mode={mode}; pragma cache_size=2; create table t(n, b)")
+        db.execute("insert into t select 1, randomblob(3000) from json_each(?)", [json.dumps([0] * 50)])
+        db.executescript("begin; update t set n = 2, b = randomblob(3000)")
+        node.sh("sync files/db*")
+        take(node, "one")
+        db.executescript("delete from t where rowid > 9; vacuum")
+    assert "skipped files/db:" in refused(node, "snapshot", "restore", "one", "files")
+    assert values("db") == [(2, 9)]
+    aspen(node, "snapshot", "restore", "one", "files/db", "--to", "files/old")
+    assert values("old") == [(1, 50)]
+    take(node, "two")
+    aspen(node, "snapshot", "restore", "one", "files", "--overwrite")
+    aspen(node, "snapshot", "restore", "two", "files/db", "--overwrite")
+    assert values("db") == [(2, 9)]
 
 
 def disturb(top: Path, choices: random.Random, count: int) -> None:

@@ -190,12 +190,11 @@ def test_repositories_come_back_whole_and_outlive_the_snapshot(scene: Scene) -> 
     assert "another repository" in restore(scene, "forge/gone", "--overwrite")["forge/gone/"]
     aspen("forge", "delete", "gone", "--yes")
     aspen("forge", "rename", "team/demo", "moved")
-    assert restore(scene, "forge", "--delete") == {
-        "forge/added/": "deleted",
-        "forge/old/gone/": "deleted",
-        "forge/team/demo/": "restored",
-        "forge/gone/": "restored",
-    }
+    done = restore(scene, "forge", "--delete")
+    for name in ("added", "old/gone"):
+        assert "deletes no repository" in done.pop(f"forge/{name}/")
+        aspen("forge", "delete", name, "--yes")
+    assert done == {"forge/team/demo/": "restored", "forge/gone/": "restored"}
     assert aspen("snapshot", "diff", "s") == b"M forge/team/demo/issues/1-a-bug/\n"
     aspen("check")
     aspen("snapshot", "delete", "s", "t")

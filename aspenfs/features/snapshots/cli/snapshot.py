@@ -5,6 +5,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import click
@@ -34,6 +35,7 @@ from aspenfs.features.snapshots.core.actions import (
     RENAMED,
     SKIPPED,
 )
+from aspenfs.features.snapshots.core.times import parse_time_ns
 from aspenfs.text import json_bytes
 
 _PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/, kv/ or forge/."
@@ -68,6 +70,8 @@ def _request(
     for name, value in params.items():
         if isinstance(value, str) and name not in ("path", "to"):
             params[name] = _text(value)
+        if name in ("name", "later") and method != "create":
+            params[name] = _in_this_zone(params[name])
     with failures(), settings.client() as client:
         for name in ("path", "to"):
             if (given := params.get(name)) is not None:
@@ -80,6 +84,16 @@ def _request(
                     )
                 params[name] = os.fsencode(path)
         return client.follow(f"snapshot.{method}", receive, **params)
+
+
+def _in_this_zone(name: str | None) -> str | None:
+    """Spells out the time of `@TIME`, since the daemon may have another time zone than its user."""
+    if not name or name[0] != "@" or (time_ns := parse_time_ns(name[1:], time.time_ns())) is None:
+        return name
+    try:
+        return f"@{datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone().isoformat()}"
+    except (OverflowError, ValueError):
+        return name
 
 
 def _text(argument: str) -> str:
@@ -184,6 +198,8 @@ def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None
 
     Each line has + for added, - for removed, M for modified or R for renamed, and a path.
     """
+    if later is not None and "/" in later:
+        raise click.UsageError(f"{later} is no name of a snapshot: a path goes after --path")
     changes: list[Any] = []
 
     def receive(item: Any) -> None:
@@ -229,6 +245,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
     """
     entries: list[Any] = []
     reasons: set[str] = set()
+    would_be = "would be " * params["dry_run"]
     with ProgressReporter(quiet=as_json) as progress:
 
         def receive(item: Any) -> None:
@@ -239,7 +256,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
                     reasons.add(entry["reason"])
                     click.echo(f"aspen: skipped {escape_bytes(entry['path'])}: {entry['reason']}", err=True)
                 else:
-                    click.echo(f"{entry['action']} {escape_bytes(entry['path'])}")
+                    click.echo(f"{would_be}{entry['action']} {escape_bytes(entry['path'])}")
             show(f"{_count(item['done'], 'path')}, {format_size(item['bytes'])}")
 
         show = _progress_of(progress)

@@ -6,6 +6,7 @@ Row: v/n, name -> msgpack of its time in ns and the period of the schedule that 
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
+from itertools import chain, count
 from typing import Final, NamedTuple
 
 import msgpack
@@ -77,16 +78,18 @@ class Catalog:
             raise errors.NotFound(f"no snapshot is as old as {name}: `aspen snapshot list` shows their times")
         key = NAMED + name.encode(errors="replace")
         if not _NAME.fullmatch(name) or (row := self.store.get(key)) is None:
-            raise errors.NotFound(f"there is no snapshot {name!r:.140}: `aspen snapshot list` shows them")
+            is_time = parse_time_ns(name, self.clock.time_ns()) is not None
+            advice = "a time begins with @" if is_time else "`aspen snapshot list` shows them"
+            raise errors.NotFound(f"there is no snapshot {name!r:.140}: {advice}")
         return unpack(key, row)
 
     async def create(self, name: str | None = None) -> Snapshot:
         """Takes a snapshot, named after the time by default. Raises AlreadyExists or UpgradeNeeded."""
-        if name is None:
-            name = f"{datetime.fromtimestamp(self.clock.time_ns() // 10**9, UTC):%Y-%m-%dT%H%M%SZ}"
-        if (taken := await self.take(name)) is None:
-            raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name")
-        return taken
+        now = f"{datetime.fromtimestamp(self.clock.time_ns() // 10**9, UTC):%Y-%m-%dT%H%M%SZ}"
+        for each in chain([now], (f"{now}-{number}" for number in count(2))) if name is None else [name]:
+            if (taken := await self.take(each)) is not None:
+                return taken
+        raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name")
 
     async def take(
         self, name: str, period: str = "", compares: Sequence[Compare] = (), also: Sequence[Operation] = ()

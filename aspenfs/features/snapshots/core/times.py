@@ -26,6 +26,7 @@ def parse_time_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | N
     today.
     """
     words = re.sub(r"[\s_]+|(?<=[a-z])[.-](?=\w)|(?<=[0-9])[.-](?=[a-z])", " ", text.lower()).strip()
+    words = re.sub(r"\b(noon|midnight)\b", lambda word: "12:00" if word[1] == "noon" else "0:00", words)
     try:
         now = datetime.fromtimestamp(now_ns // _NS, UTC).astimezone(zone).replace(tzinfo=zone)
         seconds = _seconds(words, now, now_ns // _NS) if words.isascii() and len(words) < 64 else None
@@ -67,8 +68,9 @@ def _day(words: str, now: datetime) -> datetime:
     """Returns the time of a word for a day, or of an ISO 8601 text. Raises ValueError."""
     if words in _DAYS_AGO:
         return now - timedelta(days=_DAYS_AGO[words])
-    if (weekday := words.removeprefix("last ")) in _WEEKDAYS:
-        days = (now.weekday() - _WEEKDAYS.index(weekday) - 1) % 7 + 1
-        return datetime.combine(now - timedelta(days=days), time(), now.tzinfo)
+    for number, weekday in enumerate(_WEEKDAYS):
+        if words.removeprefix("last ") in (weekday, weekday[:3]):
+            days = (now.weekday() - number - 1) % 7 + 1
+            return datetime.combine(now - timedelta(days=days), time(), now.tzinfo)
     found = datetime.fromisoformat(words.upper().replace(" UTC", "Z").replace(" +", "+").replace(" -", "-"))
     return found if found.tzinfo else found.replace(tzinfo=now.tzinfo)

@@ -35,6 +35,8 @@ from aspenfs.vfs.tree import Invalidation, Tree
 TEMPORARY: Final = b".aspen-restore-"  # and the number of its inode
 _COPY_BYTES: Final = 64 * MIB  # between two reports of progress
 _CLEAN_UP_S: Final = 5.0
+_SQLITE_HEADER: Final = b"SQLite format 3\0"
+_SQLITE_JOURNALS: Final = b"-journal", b"-wal", b"-shm"
 
 
 class _OwnFront:
@@ -65,9 +67,14 @@ class FilesRestore:
         if parent and job.to:
             await self._clean(parent)
         target = entry_at(self._live, self._live.walk(job.to), path)
-        if not job.to and not source.is_directory:
-            raise errors.IsADirectory("files/ cannot become a file: name a path in it")
-        await self._restore(parent, job.to[-1] if job.to else b"", source, target)
+        if target.is_directory and not source.is_directory and job.to != job.names:
+            raise errors.IsADirectory(
+                f"{shown(KIND, job.to)} is a directory: give --to the file's new name, such as "
+                f"{shown(KIND, (*job.to, job.names[-1]))}"
+            )
+        name, above = job.to[-1] if job.to else b"", self._old.walk(job.names[:-1])
+        if not job.names or not await self._restore_database(above, job.names[-1], parent, name, source):
+            await self._restore(parent, name, source, target)
         while self._directories:
             await self._fill(*self._directories.pop())
         await self._tree.gate.sync()
@@ -102,10 +109,16 @@ class FilesRestore:
     async def _fill(self, source: Entry, target: Entry) -> None:
         """Restores the entries of a directory, and then its times."""
         job, mark, done = self._job, len(self._directories), self._done()
+        journals: set[bytes] = set()
         await self._clean(target.ino)
         async for name, one, other in paired_entries(job.old, source, self._rows, target, self._report):
+            if name in journals:
+                continue
             if one.ino and name != TEMPORARY + b"%d" % one.ino:
-                await self._restore(target.ino, name, one, other)
+                if found := await self._restore_database(source.ino, name, target.ino, name, one):
+                    journals.update(found)
+                else:
+                    await self._restore(target.ino, name, one, other)
             elif other.ino and job.deletes:
                 await self._delete(target.ino, name, other)
         self._directories[mark:] = reversed(self._directories[mark:])
@@ -118,6 +131,36 @@ class FilesRestore:
     def _done(self) -> int:
         counts = self._report.counts
         return counts[RESTORED] + counts[OVERWRITTEN] + counts[DELETED]
+
+    async def _restore_database(
+        self, old_parent: int, old_name: bytes, parent: int, name: bytes, source: Entry
+    ) -> list[bytes]:
+        """If `source` is an SQLite database with a journal on either side, restores all of these files or
+        none, and returns their names. SQLite destroys a database beside a journal of another time.
+        """
+        old, live, files = self._old, self._live, []
+        for suffix in (*_SQLITE_JOURNALS, b"") if not source.is_directory else ():
+            one = entry_at(old, old.child(old_parent, old_name + suffix), source.path + suffix)
+            other = entry_at(live, live.child(parent, name + suffix), one.path)
+            if one.ino or other.ino:
+                files.append((name + suffix, one, other))
+        if len(files) < 2 or any(one.is_directory or other.is_directory for _, one, other in files):
+            return []
+        inode = old.inode(source.ino)
+        if not stat.S_ISREG(inode.mode) or (
+            bytes(await old.read(source.ino, 0, len(_SQLITE_HEADER), inode.size)) != _SQLITE_HEADER
+        ):
+            return []
+        for _, one, other in () if self._job.overwrites else files:
+            if other.ino and not (one.ino and await is_same(old, one.ino, live, other.ino, self._report)):
+                await self._report.note(SKIPPED, source.path, reason=DIFFERS)
+                break
+        else:
+            for each, one, other in files:
+                await (
+                    self._restore(parent, each, one, other) if one.ino else self._delete(parent, each, other)
+                )
+        return [each for each, _, _ in files]
 
     async def _restore(self, parent: int, name: bytes, source: Entry, target: Entry) -> None:
         job, ino, details = self._job, target.ino, {}
@@ -178,8 +221,13 @@ class FilesRestore:
         except BaseException as error:
             with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(errors.AspenError):
                 await self._remove(parent, temporary, source.is_directory)
+            path = source.path.decode(errors="backslashreplace")
+            if isinstance(error, errors.QuotaExceeded):
+                both = ", and for the present file until it is replaced" * bool(target.ino)
+                raise errors.QuotaExceeded(
+                    f"{path} was not restored: {error}; make room for it{both}"
+                ) from None
             if isinstance(error, errors.NotFound | errors.AlreadyExists):
-                path = source.path.decode(errors="backslashreplace")
                 raise errors.Conflict(f"{path} was changed during the restore: run it again") from None
             raise
         self._note_copy(source.ino, ino)

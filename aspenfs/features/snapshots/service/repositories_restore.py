@@ -113,7 +113,7 @@ class RepositoriesRestore:
             target = b"/".join(filter(None, (to, name.removeprefix(top).lstrip(b"/"))))
             targets[check_repository(os.fsdecode(target)).encode()] = identity
         if job.deletes and top not in sources:
-            await self._remove_others(to, targets, now)
+            await self._rename_back(to, targets, now)
         for name, identity in targets.items():
             old, path = self._old.by_id(identity), path_of(name)
             if name not in now:
@@ -132,18 +132,18 @@ class RepositoriesRestore:
                 await self._restore_setting(old, live, DESCRIPTION, job.overwrites)
                 await self._restore_setting(old, live, POLICY, False)
 
-    async def _remove_others(
+    async def _rename_back(
         self, folder: bytes, targets: Mapping[bytes, bytes], now: dict[bytes, bytes]
     ) -> None:
-        """Deletes the repositories in a folder that are no targets. One that was renamed gets its name back
-        instead, and so keeps its later issues.
+        """Gives the renamed repositories of a folder their names back. The others that are no targets stay:
+        deleting a repository cannot be undone, so it needs the confirmation of its own command.
         """
         forge, names = self._forge, {identity: name for name, identity in targets.items()}
         others = [name for name in now if name not in targets and name != folder and is_within(name, folder)]
-        for name in sorted(others, key=lambda name: now[name] in names):
+        for name in others:
             if (former := names.get(now[name])) is None:
-                deleting = partial(forge.delete, name.decode(), self._who)
-                await self._change(DELETED, path_of(name), partial(self._reporting, deleting))
+                reason = f"a restore deletes no repository; `aspen forge delete {name.decode()}` does"
+                await self._report.note(SKIPPED, path_of(name), reason=reason)
             elif await self._change(
                 RESTORED, path_of(former), partial(forge.rename, name.decode(), former.decode(), self._who)
             ):
