@@ -47,6 +47,8 @@ class Server(NamedTuple):
             "mounts/pki": {"type": "pki", "config": {"max_lease_ttl": "87600h"}},
             "auth/approle": {"type": "approle"},
             "auth/jwt": {"type": "jwt"},
+            "auth/cert": {"type": "cert"},
+            "auth/userpass": {"type": "userpass"},
         }.items():
             self.ask("DELETE", f"sys/{path}", root)
             self.ask("POST", f"sys/{path}", root, **settings)

@@ -7,6 +7,7 @@ from typing import Any
 import trio
 
 from aspenfs.features.secrets.web.vault import VaultApi
+from aspenfs.host.system import SystemEntropy
 from aspenfs.web.connection import HttpPeer
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.cores import Secrets
@@ -16,7 +17,7 @@ from tests.stress.vault_comparison import answers, intended, openapi, recorded
 @in_trio
 async def test_answers_differ_from_vaults_only_as_the_manual_says() -> None:
     """After a change of requests.txt, record again; a difference that is intended goes into the manual."""
-    secrets = Secrets()
+    secrets = Secrets(entropy=SystemEntropy())  # counted bytes can give two root tokens the same text
     application = VaultApi(secrets.core)
 
     async def send(method: str, target: str, headers: Mapping[str, str], body: bytes) -> answers.Reply:

@@ -159,7 +159,8 @@ class PasswordUsers:
                     raise errors.NotFound
                 values = {**asdict(user), "alias_metadata": {}}
                 del values["hashed"]
-                return SecretsResponse(data=role_fields.shown(values, _OLDER))
+                used = {older: newer for older, newer in _OLDER.items() if values[newer]}
+                return SecretsResponse(data=role_fields.shown(values, used))
             case SecretsOperation.DELETE:
                 await self._storage.commit({f"user/{name}": None})
                 if await self.lockouts.is_locked(name):

@@ -42,6 +42,7 @@ from aspenfs.features.secrets.core.auth.method import (
     TokenParameters,
 )
 from aspenfs.features.secrets.core.auth.token_rows import Token
+from aspenfs.features.secrets.core.executor import Executor
 from aspenfs.features.secrets.core.request import (
     DONE,
     JSON,
@@ -70,7 +71,7 @@ _NO_OCSP: Final = {
     "ocsp_servers_override": [],
     "ocsp_this_update_max_age": 0,
 }
-_NO_SETTINGS: Final = {"enable_metadata_on_failures": False, "ocsp_cache_size": 100, "role_cache_size": 200}
+_NO_SETTINGS: Final = {"enable_metadata_on_failures": False, "ocsp_cache_size": 0, "role_cache_size": 0}
 _ROLE: Final = TOKEN_FIELDS | Fields(
     "allowed_common_names allowed_dns_sans allowed_email_sans allowed_metadata_extensions allowed_names "
     "allowed_organizational_units allowed_organizations allowed_uri_sans bound_cidrs certificate "
@@ -79,7 +80,12 @@ _ROLE: Final = TOKEN_FIELDS | Fields(
     lease=0,
     **_NO_OCSP,
 )
-_CONFIG: Final = Fields("disable_binding enable_identity_alias_metadata", **_NO_SETTINGS)
+_CONFIG: Final = Fields(
+    "disable_binding enable_identity_alias_metadata",
+    enable_metadata_on_failures=False,
+    ocsp_cache_size=(0, 100),  # Vault shows 0, and documents the other
+    role_cache_size=(0, 200),
+)
 _A_ROLE: Final = "auth/cert/certs/{name}"
 _A_CRL: Final = "auth/cert/crls/{name}"
 _ROUTES: Final = (
@@ -116,7 +122,7 @@ class CertLogins:
         wanted = fields.text(request.data, "name", "").lower()
         if not request.caller.certificates:
             raise errors.InvalidArgument("client certificate must be supplied, to the HTTPS address")
-        name, role, path = await self._match(request.caller.certificates, wanted)
+        name, role, path = await self._match(request.caller.certificates, wanted, self._context.login_work)
         metadata = role.metadata(name, path[0])
         chain = " ".join(base64.b64encode(one.public_bytes(Encoding.DER)).decode() for one in path)
         return Login(
@@ -134,13 +140,13 @@ class CertLogins:
         if not (await self._config()).disable_binding and list(caller.certificates[:1]) != chain[:1]:
             raise errors.InvalidArgument("a renewal needs the client certificate of the login")
         try:
-            role = (await self._match(chain, token.login["name"])).role
+            role = (await self._match(chain, token.login["name"], self._context.work)).role
         except LoginRefusal as refusal:
             raise errors.InvalidArgument(f"not renewing: {refusal}") from None
         role.check_same_policies(token)
         return role
 
-    async def _match(self, shown: Sequence[bytes], wanted: str) -> _Match:
+    async def _match(self, shown: Sequence[bytes], wanted: str, work: Executor) -> _Match:
         """Returns the role `wanted`, or the first role if that is "", that admits a chain.
 
         Raises LoginRefusal.
@@ -151,7 +157,7 @@ class CertLogins:
         entries = await self._storage.get_many([f"cert/{name}" for name in listed])
         rows = {name: entry.value for name, entry in zip(listed, entries, strict=True) if entry is not None}
         now = datetime.fromtimestamp(self._context.clock.time_ns() // 10**9, UTC)
-        for match in await self._context.login_work(partial(_matches, shown, rows, now)):
+        for match in await work(partial(_matches, shown, rows, now)):
             if not await self._revocations.has(match.path):
                 return match
         raise LoginRefusal("a certificate is revoked")
