@@ -1,9 +1,10 @@
 """`aspen secrets import`: finds what to import from Vault or OpenBao, and reports progress and a summary.
 
-`source.py` reads the source, `importer.py` copies each item, and `policies.py` decides which policies are
-safe to import.
+`source.py` reads the source, `importer.py` copies each item, `policies.py` decides which policies are safe to
+import, and `access.py` brings auth methods, roles and identities.
 """
 
+import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,12 +20,14 @@ from aspenfs import errors
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.secrets.cli.vault_import.access import AccessImport
 from aspenfs.features.secrets.cli.vault_import.importer import (
     DIFFERS,
     FAILED,
     IMPORTED,
     LEFT_OUT,
     OUTCOMES,
+    ROLE_LISTS,
     UNCHANGED,
     Importer,
     ImportResult,
@@ -51,13 +54,13 @@ _ADVICE: Final = "the token needs to read sys/mounts, sys/policies and the mount
 _AT_ONCE: Final = 1_000  # given to the threads together: Ctrl-C waits for few
 _OWN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")  # of each Vault
 _ENDS: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)  # others: of one secret
+_BY_ID: Final = re.compile(r"identity\.[^}]*\.id\s*}}|identity/(entity|group)/id/\w")
 _NAMES_SHOWN: Final = 10
 _TABLES: Final = {"sys/auth": "auth methods", "sys/audit": "audit devices"}
 SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
+_SECOND_FACTOR: Final = "identity/mfa/login-enforcement"
 _LISTS: Final = {
-    "identity/entity/name": "entities with their aliases and policies",
-    "identity/group/name": "groups with their policies",
-    "identity/mfa/login-enforcement": "requirements of a second factor",
+    _SECOND_FACTOR: "requirements of a second factor",
     "identity/oidc/role": "roles for identity tokens",
     "sys/leases/lookup": "leases",
     "sys/namespaces": "namespaces with all that they hold",
@@ -93,8 +96,8 @@ def _of_table(path: str, table: Any) -> Iterator[tuple[str, str]]:
         if path == "sys/audit":
             yield f"{path}/{name}", f"audit device of type {kind}"
         elif kind in ("token", "ns_token"):
-            yield f"auth/{name}", "all tokens, with their roles and cubbyholes"
-        else:
+            yield f"auth/{name}", "all tokens, with their cubbyholes"
+        elif kind not in ROLE_LISTS:
             yield f"auth/{name}", f"auth method of type {kind}, with its roles and users"
 
 
@@ -121,6 +124,7 @@ class ImportRun:
         self._source, self._destination, self._importer, self._reporter = there, here, taking, reporter
         self._renames, self._policies_here = renames, cache(here.policies)
         self._rights: PolicyPlan | None = None
+        self._access = AccessImport(there, here, taking, self._attempt)
         self.counts: dict[str, Counter[str]] = {}
         self.notes: list[dict[str, str]] = []
         self.left_behind: list[dict[str, str]] = []
@@ -128,14 +132,16 @@ class ImportRun:
     def run(self, wanted: Sequence[str]) -> None:
         """Imports the mounts in `wanted`, or all mounts and policies if it is empty.
 
-        The order is empty mounts, policies, then secrets, so a secret never arrives before the rules that
-        protect it.
+        The order is empty mounts, policies, identities, roles, then secrets. So neither a login nor a secret
+        arrives before the rules that restrict it.
         """
         mounts = dict(self._mounts(wanted))
         if unknown := sorted(self._renames.keys() - mounts.keys()):
             raise Failure(f"--rename: {unknown[0]} is not among the mounts that are imported")
         if taken := sorted(mounts.keys() & self._renames.values()):
             raise Failure(f"--rename: {taken[0]} is the path of another mount there")
+        if not wanted:
+            self._access.prepare()
         theirs = {} if wanted else self._read_policies()
         made = [path for path, mount in mounts.items() if self._make(path, mount, theirs)]
         if not wanted:
@@ -143,7 +149,7 @@ class ImportRun:
             self.left_behind += [{"path": path, "reason": reason} for path, reason in remains.items()]
             if any(path in remains for path in SENTINEL):
                 theirs = {name: _under_sentinel(name, policy) for name, policy in theirs.items()}
-            self._write_policies(theirs, mounts)
+            self._access.finish(self._write_policies(theirs, mounts), _SECOND_FACTOR in remains)
         for path in made:
             self._fill(MountPaths(path, self._renames.get(path, path)), kind_of(mounts[path]))
 
@@ -157,7 +163,7 @@ class ImportRun:
         if kind == "keys":  # of another aspenfs
             self.left_behind.append({"path": path, "reason": "the keys of kv/"})
             return False
-        if kind not in ("kv-v1", "kv-v2", "transit"):
+        if kind not in ("kv-v1", "kv-v2", "ssh", "transit"):
             self._note("mounts", path, ImportResult(LEFT_OUT, f"of type {kind}"))
             return False
         taken = self._try(partial(self._take_mount, mount, theirs), path)
@@ -188,7 +194,9 @@ class ImportRun:
 
     def _fill(self, mount: MountPaths, kind: str) -> None:
         taking, prefix = self._importer, f"{mount.there}/"
-        if kind == "transit":
+        if kind == "ssh":
+            self._access.ssh(mount)
+        elif kind == "transit":
             self._note("settings", mount.there, self._try(partial(taking.transit_settings, mount)))
             self._each("keys", prefix, self._source.names(f"{prefix}keys"), partial(taking.key, mount))
         elif kind == "kv-v2":
@@ -216,7 +224,8 @@ class ImportRun:
     def _read_policies(self) -> Mapping[str, SourcePolicy]:
         def read(name: str) -> SourcePolicy | None:
             try:
-                return SourcePolicy.read(str(self._source.object(f"sys/policies/acl/{name}")["policy"]))
+                text = str(self._source.object(f"sys/policies/acl/{name}")["policy"])
+                return SourcePolicy.read(self._access.translate(text))
             except Refused as refused:
                 return SourcePolicy.unread(f"there: {refused}") if refused.status != 404 else None
             except KeyError:
@@ -228,8 +237,9 @@ class ImportRun:
             found = zip(names, pool.map(read, names), strict=True)
             return {name.strip().lower(): policy for name, policy in found if policy is not None}
 
-    def _write_policies(self, theirs: Mapping[str, SourcePolicy], mounts: Mapping[str, Any]) -> None:
+    def _write_policies(self, theirs: Mapping[str, SourcePolicy], mounts: Mapping[str, Any]) -> PolicyPlan:
         unlike = {path: self._importer.obstacle(path, kind_of(mount)) for path, mount in mounts.items()}
+        unlike |= self._access.unlike
         for path, target in self._renames.items():
             unlike |= {target: f"is the mount {path}/ there", path: f"is {target}/ here"}
         self._rights = PolicyPlan(
@@ -249,7 +259,10 @@ class ImportRun:
                     f"the policy {printable(name)} cannot be written: {error}",
                     advice="no secret was imported; write that policy by hand, or name the mounts",
                 ) from None
+            if result.outcome == IMPORTED and _BY_ID.search(text or ""):
+                result = result._replace(left_behind="entities and groups have new ids here: check its paths")
             self._note("policies", name, result)
+        return self._rights
 
     # --- walking ---
 
@@ -321,6 +334,11 @@ class ImportRun:
             # Not its text, which may show a value.
             return ImportResult(FAILED, f"the answer cannot be taken over ({type(error).__name__})")
 
+    def _attempt(self, kind: str, path: str, take: Callable[[], ImportResult]) -> ImportResult:
+        self._reporter.say(kind)
+        self._note(kind, path, result := self._try(take))
+        return result
+
     def _note(self, kind: str, path: str, result: ImportResult) -> None:
         self.counts.setdefault(kind, Counter())[result.outcome] += 1
         if result.outcome not in (IMPORTED, UNCHANGED):
@@ -388,9 +406,9 @@ def import_(
     """Take over what the Vault or OpenBao at ADDRESS has.
 
     Secrets come with all their versions, their times and settings, transit keys that may be exported with all
-    versions, and policies as they are written. Nothing is changed there. With MOUNT only those mounts come,
-    and no policies. A policy that would give somebody more rights here than there does not come. The summary
-    lists all that is left behind.
+    versions, and policies as they are written. So do auth methods, roles, entities and groups, but no
+    passwords. Nothing is changed there. With MOUNT only those mounts come, and no policies or logins. Nothing
+    comes that would give somebody more rights here than there. The summary lists all that is left behind.
 
     It can be interrupted and started again: what is here already stays. What differs here is reported, and
     replaced only with --overwrite. Exit code 1 if anything differs or failed.

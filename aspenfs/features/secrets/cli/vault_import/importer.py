@@ -27,7 +27,16 @@ PART_VERSIONS_MAX: Final = 50
 IMPORTED, OVERWRITTEN, UNCHANGED = "imported", "overwritten", "unchanged"
 DIFFERS, LEFT_OUT, FAILED = "differs", "left out", "failed"
 OUTCOMES: Final = (IMPORTED, OVERWRITTEN, UNCHANGED, DIFFERS, LEFT_OUT, FAILED)
-_DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
+DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
+# The types of auth methods that are imported, with the directories of their roles.
+ROLE_LISTS: Final = {
+    "approle": "role",
+    "cert": "certs",
+    "jwt": "role",
+    "oidc": "role",
+    "token": "roles",
+    "userpass": "users",
+}
 
 
 class ImportResult(NamedTuple):
@@ -102,7 +111,7 @@ class LocalSecrets:
         return {name: self.read(f"sys/policies/acl/{name}")["policy"] for name in names}
 
     def holders(self) -> Mapping[str, str]:
-        """Returns, for each policy name in use, one user, role or token that holds it."""
+        """Returns, for each policy name in use, one user, role, entity, group or token that holds it."""
         found: dict[str, str] = {}
         for accessor in self.names("auth/token/accessors"):
             with suppress(errors.AccessDenied, errors.InvalidArgument, errors.NotFound):  # it has just ended
@@ -110,8 +119,9 @@ class LocalSecrets:
                 found.update(dict.fromkeys(token["policies"], "a token"))
         lists = [("auth/token/roles", "allowed_policies"), ("auth/unix/users", "policies")]
         for path, method in self.read("sys/auth").items():
-            if method["type"] == "approle":
-                lists.append((f"auth/{path}role", "token_policies"))
+            if method["type"] in ROLE_LISTS.keys() - {"token"}:
+                lists.append((f"auth/{path}{ROLE_LISTS[method['type']]}", "token_policies"))
+        lists += [("identity/entity/id", "policies"), ("identity/group/id", "policies")]
         for path, field in lists:
             for name in self.names(path):
                 found.update(
@@ -128,11 +138,11 @@ class Importer:
 
     def __init__(self, there: SourceVault, here: LocalSecrets, *, overwrites: bool, dry_run: bool) -> None:
         self._source, self._destination = there, here
-        self.overwrites, self._dry_run = overwrites, dry_run
+        self.overwrites, self.dry_run = overwrites, dry_run
         self._mounts = here("read", "sys/mounts")
         self._unmade: set[str] = set()  # mounts that a dry run would have created
 
-    def _decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
+    def decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
         """Calls `write` if the item is absent, or if it differs and `overwrites` is set. Returns
         the outcome.
         """
@@ -140,7 +150,7 @@ class Importer:
             return ImportResult(UNCHANGED)
         if not absent and not self.overwrites:
             return ImportResult(DIFFERS, differs)
-        if not self._dry_run:
+        if not self.dry_run:
             write()
         return ImportResult(IMPORTED if absent else OVERWRITTEN, differs)
 
@@ -178,9 +188,9 @@ class Importer:
         data = {
             "type": kind,
             "description": str(theirs.get("description") or ""),
-            "config": {name: limit for name, limit in limits.items() if limit not in (0, _DEFAULT_TTL_S)},
+            "config": {name: limit for name, limit in limits.items() if limit not in (0, DEFAULT_TTL_S)},
         }
-        if self._dry_run:
+        if self.dry_run:
             self._unmade.add(path)
         elif replaces:
             self._replace(path, data)
@@ -232,7 +242,7 @@ class Importer:
         ours = known({} if self._is_new(mount) else self._destination("read", target))
         differs = "its settings are others here" if ours != theirs else ""
         is_unset = bool(differs) and ours == known({})
-        return self._decide(differs, lambda: self._destination("update", target, theirs), absent=is_unset)
+        return self.decide(differs, lambda: self._destination("update", target, theirs), absent=is_unset)
 
     # --- secrets ---
 
@@ -247,14 +257,14 @@ class Importer:
         lost = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
         if self._is_new(mount):
             return ImportResult(IMPORTED, left_behind=lost)
-        request = {"metadata": metadata, "overwrite": self.overwrites, "dry_run": self._dry_run}
+        request = {"metadata": metadata, "overwrite": self.overwrites, "dry_run": self.dry_run}
         send = partial(self._destination, "update", f"{mount.here}/import/{path}")
         answer = send(request)
         differs, changed = "; ".join(answer["differs"]), answer["changed"]
         if differs and not self.overwrites:
             return ImportResult(DIFFERS, differs)
         missing = answer["missing"]
-        if not self._dry_run:
+        if not self.dry_run:
             for part in self._parts(mount.there, path, missing):
                 changed |= send({**request, "data": part})["changed"]
         if differs:
@@ -285,12 +295,12 @@ class Importer:
         data, target = self._source.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
         found = None if self._is_new(mount) else self._destination.find(target)
         differs = "its value is another one here" if found is not None and found != data else ""
-        return self._decide(differs, lambda: self._destination("update", target, data), absent=found is None)
+        return self.decide(differs, lambda: self._destination("update", target, data), absent=found is None)
 
     # --- policies and keys ---
 
     def policy(self, name: str, text: str) -> None:
-        if not self._dry_run:
+        if not self.dry_run:
             self._destination("update", f"sys/policies/acl/{name}", {"policy": text})
 
     def key(self, mount: MountPaths, name: str) -> ImportResult:
@@ -318,7 +328,7 @@ class Importer:
             data = {"backup": write_backup(key, versions), "force": ours is not None}
             self._destination("update", f"{mount.here}/restore/{name}", data)
 
-        return self._decide(differs, restore, absent=ours is None or is_older)
+        return self.decide(differs, restore, absent=ours is None or is_older)
 
 
 def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -16,6 +16,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -73,7 +74,7 @@ class SourcePolicy(NamedTuple):
         except errors.InvalidArgument as error:
             return cls(text, [AclRule(path=path, allows=DENY) for path, _ in _named_paths(text)], str(error))
         if any(rule.allows & DENY and "{{" in rule.path for rule in found):
-            return cls(text, found, "it denies by a template, and identities do not come over")
+            return cls(text, found, "it denies by a template whose value may be missing here")
         optional = [rule for rule in found if "{{" in rule.path and not rules.resolve(rule.path, "name")]
         if any(_restricts(one, rule) for one in optional for rule in found if "{{" not in rule.path):
             return cls(text, found, "it narrows a rule by a template whose value may be missing here")
@@ -222,6 +223,18 @@ class PolicyPlan:
         steps = [self._step(name) for name in self._theirs]
         steps.sort(key=lambda step: not self._denies(step.name))
         return [step for step in steps if (step.name, step.result.outcome) != (DEFAULT, UNCHANGED)]
+
+    @cached_property
+    def foreign(self) -> Sequence[str]:
+        """The names of the policies that are not the source's after the steps, and are no stand-ins."""
+        own = [name for name in self._texts if name not in self._theirs]
+        return sorted({*own, *self._kept} - {DEFAULT})
+
+    def restricts_others(self, name: str) -> bool:
+        """Whether a holder of the source's policies can lose a right by also holding the policy `name`."""
+        others = [rule for other, policy in self._theirs.items() if other != name for rule in policy.rules]
+        own = self._theirs[name].rules if name in self._theirs else ()
+        return any(_restricts(rule, other) for rule in own for other in others)
 
     def _denies(self, name: str) -> bool:
         return name in self._withheld or not all(map(_grants, self._theirs[name].rules))

@@ -228,16 +228,16 @@ def test_a_policy_that_would_mean_more_here_is_withheld(text: str, more: Any) ->
 
 def test_all_that_is_left_behind_is_named() -> None:
     more = {
-        "sys/auth": {"token/": {"type": "token"}, "people/": {"type": "userpass"}},
+        "sys/auth": {"token/": {"type": "token"}, "people/": {"type": "ldap"}},
         "sys/audit": False,
-        "identity/group/name": {"keys": ["ops"]},
+        "sys/namespaces": {"keys": ["ops"]},
     }
     run = Node().take(Vault({"default": rule("else/*")}, **more))
     assert run.is_complete
     assert outcomes(run) == {"default": "left out"}
     found = {left["path"]: left["reason"] for left in run.left_behind}
-    assert found.keys() == {"auth/token", "auth/people", "identity/group/name", "sys"}
-    assert ("userpass" in found["auth/people"], "sys/audit" in found["sys"]) == (True, True)
+    assert found.keys() == {"auth/token", "auth/people", "sys/namespaces", "sys"}
+    assert ("ldap" in found["auth/people"], "sys/audit" in found["sys"]) == (True, True)
 
 
 def test_no_set_of_random_policies_allows_more_after_an_import() -> None:

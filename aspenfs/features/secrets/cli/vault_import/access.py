@@ -1,0 +1,478 @@
+"""Imports who may log in: auth methods with their roles, entities and groups, and the roles of SSH mounts.
+
+Like policies, these must give nobody more rights than in the source. So an item is not written if a policy
+that it names means something else here, and no role for logins is written while a restriction on an entity or
+a group is missing. Ids and mount accessors differ between the two systems; `translate` maps them in texts.
+"""
+
+import base64
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatchcase
+from functools import partial
+from graphlib import TopologicalSorter
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.secrets.cli.vault_import.importer import (
+    DEFAULT_TTL_S,
+    DIFFERS,
+    FAILED,
+    IMPORTED,
+    LEFT_OUT,
+    ROLE_LISTS,
+    UNCHANGED,
+    Importer,
+    ImportResult,
+    LocalSecrets,
+    MountPaths,
+)
+from aspenfs.features.secrets.cli.vault_import.policies import PolicyPlan
+from aspenfs.features.secrets.cli.vault_import.source import CONNECTIONS_MAX, Refused, SourceVault
+from aspenfs.features.secrets.core import routes
+from aspenfs.features.secrets.core.request import JSON, SecretsOperation
+from aspenfs.features.secrets.core.schema import RouteMatch
+from aspenfs.features.secrets.core.ssh import engine as ssh
+
+# Runs the import of one item, and records its result under a kind and a path.
+Attempt = Callable[[str, str, Callable[[], ImportResult]], ImportResult]
+_UPDATE: Final = SecretsOperation.UPDATE
+_IDS: Final = re.compile(r"(?<=identity\.entity\.aliases\.)[^.}\s]+|(?<=identity\.groups\.ids\.)[^.}\s]+")
+_UNTUNED: Final = {
+    "default_lease_ttl": DEFAULT_TTL_S,
+    "max_lease_ttl": DEFAULT_TTL_S,
+    "token_type": "default-service",
+}
+_LOCKOUT: Final = ("counter_reset_duration", "disable", "duration", "threshold")
+_GROUP: Final = ("policies", "metadata", "member_entity_ids", "member_group_ids")
+
+
+class _Method(NamedTuple):
+    """An auth method of the source that has a mount here. `path` begins with auth/."""
+
+    path: str
+    type: str
+
+
+class AccessImport:
+    """Imports the source's logins in two steps: `prepare` before the policies, and `finish` after them.
+
+    `unlike` maps the paths of auth methods that have another meaning here to the reason.
+    """
+
+    def __init__(self, there: SourceVault, here: LocalSecrets, importer: Importer, attempt: Attempt) -> None:
+        self._source, self._destination, self._importer, self._attempt = there, here, importer, attempt
+        self.unlike: dict[str, str] = {}
+        self._methods: list[_Method] = []
+        self._ids: dict[str, str] = {}  # accessors and ids of the source, with the local ones
+        self._kept: dict[str, str] = {}  # the same for entities and groups that differ here
+        self._theirs: dict[str, Mapping[str, JSON]] = {"entity": {}, "group": {}}  # by id
+        self._ours: dict[str, dict[str, JSON]] = {"entity": {}, "group": {}}  # by name in lower case
+        self._plan: PolicyPlan | None = None
+        self._hindrance: ImportResult | None = None  # the result of each role that would allow logins
+
+    def translate(self, text: str) -> str:
+        """Returns a policy or a role's field with the local accessors and group ids in its templates."""
+        return _IDS.sub(lambda found: self._ids.get(found[0], found[0]), text)
+
+    # --- before the policies ---
+
+    def prepare(self) -> None:
+        """Makes the auth methods and groups, still empty, since templates name their accessors and ids."""
+        try:
+            methods = self._source.read("sys/auth") or {}
+        except Refused:  # `left_behind` reports it
+            return
+        for name, method in sorted(methods.items()):
+            if isinstance(method, dict) and method.get("type") in ROLE_LISTS:
+                path = f"auth/{name.strip('/')}"
+                self._attempt("methods", path, partial(self._method, path, method))
+        for kind in self._theirs:
+            try:
+                self._theirs[kind] = _read_all(self._source, kind)
+            except Refused as refused:
+                result = ImportResult(LEFT_OUT, f"identity/{kind} cannot be read there: {refused}")
+                self._hindrance = self._attempt(
+                    "identities", f"identity/{kind}", partial(ImportResult, *result)
+                )
+            if self._theirs[kind]:
+                self._ours[kind] = {
+                    one["name"].lower(): one for one in _read_all(self._destination, kind).values()
+                }
+        for group in self._theirs["group"].values():
+            self._make_group(group)
+
+    def _method(self, path: str, theirs: JSON) -> ImportResult:
+        kind, name = theirs["type"], path.removeprefix("auth/")
+        ours = self._destination.read("sys/auth").get(f"{name}/")
+        if ours is not None and ours["type"] != kind:
+            self.unlike[path] = f"is of type {ours['type']} here and {kind} there"
+            return ImportResult(FAILED, f"it {self.unlike[path]}; move this cluster's with sys/remount")
+        try:
+            tuned = self._source.read(f"sys/mounts/{path}/tune") or {}
+        except Refused as refused:
+            return ImportResult(
+                LEFT_OUT, f"its tuning cannot be read, so nothing of it comes; there: {refused}"
+            )
+        limits = {name: tuned[name] for name, usual in _UNTUNED.items() if tuned.get(name, usual) != usual}
+        lockout = {
+            f"lockout_{name}": value for name in _LOCKOUT if (value := tuned.get(f"user_lockout_{name}"))
+        }
+        config = {**limits, "user_lockout_config": lockout}
+        if ours is None:
+            data = {"type": kind, "description": theirs.get("description") or "", "config": config}
+            result = self._importer.decide(
+                "", partial(self._destination, "update", f"sys/{path}", data), absent=True
+            )
+            ours = self._destination.read("sys/auth").get(f"{name}/")
+        else:
+            own = self._destination.read(f"sys/{path}/tune")
+            differs = _differences({**limits, **{f"user_{name}": one for name, one in lockout.items()}}, own)
+            write = partial(self._destination, "update", f"sys/{path}/tune", config)
+            result = self._importer.decide(
+                differs, write, absent=bool(differs) and not _differences(_UNTUNED, own)
+            )
+        if result.outcome != DIFFERS:
+            self._methods.append(_Method(path, kind))
+            accessor = theirs.get("accessor", path)
+            self._ids[accessor] = ours["accessor"] if ours else accessor
+        return result
+
+    def _make_group(self, group: JSON) -> None:
+        name = group["name"].lower()
+        try:
+            if name not in self._ours["group"] and not self._importer.dry_run:
+                made = self._destination(
+                    "update", "identity/group", {"name": group["name"], "type": group["type"]}
+                )
+                self._ours["group"][name] = {
+                    **self._destination.read(f"identity/group/id/{made['id']}"),
+                    "is_new": True,
+                }
+        except (errors.InvalidArgument, errors.UpgradeNeeded):
+            return  # `_group` tries again, and reports it
+        if name in self._ours["group"]:
+            self._ids[group["id"]] = self._ours["group"][name]["id"]
+
+    # --- after the policies ---
+
+    def finish(self, plan: PolicyPlan, has_second_factor: bool) -> None:
+        """Imports entities and groups, and only then the roles by which their people can log in."""
+        self._plan, groups = plan, self._theirs["group"]
+        if has_second_factor:
+            self._hindrance = ImportResult(
+                FAILED, "logins there may need a second factor, which aspenfs lacks"
+            )
+        owners = {_key(alias): one for one in self._ours["entity"].values() for alias in one["aliases"] or ()}
+        for entity in self._theirs["entity"].values():
+            self._identity("entity", entity, partial(self._entity, entity, owners))
+        members = {key: groups.keys() & (one.get("member_group_ids") or ()) for key, one in groups.items()}
+        for key in TopologicalSorter(members).static_order():
+            self._identity("group", groups[key], partial(self._group, groups[key]))
+        for method in self._methods:
+            self._roles_of(method)
+
+    def _identity(self, kind: str, theirs: JSON, take: Callable[[], ImportResult]) -> None:
+        path = f"identity/{kind}/name/{theirs['name']}"
+        result = self._attempt("identities", path, take)
+        if result.outcome not in (DIFFERS, FAILED):
+            return
+        self._ids.pop(theirs["id"], None)
+        if (ours := self._ours[kind].get(theirs["name"].lower())) is not None:
+            self._kept[theirs["id"]] = ours["id"]
+        assert self._plan is not None
+        if theirs.get("disabled") or any(map(self._plan.restricts_others, self._all_policies(theirs))):
+            self._hindrance = ImportResult(
+                FAILED, f"{path} restricts logins there, but would not here: mend it first"
+            )
+
+    def _all_policies(self, theirs: JSON) -> set[str]:
+        """Returns the policies of an entity or a group of the source, with those of all groups above it."""
+        groups, found, seen = self._theirs["group"], set[str](), set[str]()
+        waiting = [theirs]
+        while waiting:
+            one = waiting.pop()
+            found.update(one.get("policies") or ())
+            above = groups.keys() & (one.get("group_ids") or one.get("parent_group_ids") or ())
+            waiting += [groups[key] for key in above - seen]
+            seen |= above
+        return found
+
+    def _check_policies(self, data: JSON) -> None:
+        """Raises InvalidArgument if an item would grant a policy that is not the source's."""
+        if self._plan is None:  # of an SSH role, which names none
+            return
+        names = [
+            name
+            for field in ("policies", "token_policies", "allowed_policies")
+            for name in data.get(field) or ()
+        ]
+        patterns = data.get("allowed_policies_glob") or ()
+        for name in self._plan.foreign:
+            if name in names or any(fnmatchcase(name, pattern) for pattern in patterns):
+                raise errors.InvalidArgument(
+                    f"it would grant the policy {name}, which is not the same here as there"
+                )
+
+    def _aliases(self, aliases: Iterable[JSON]) -> tuple[Mapping[tuple[str, str], JSON], str]:
+        """Returns the aliases whose auth methods are here, ready to be written, and a note on the others."""
+        found, lost = {}, []
+        for alias in aliases:
+            if (accessor := self._ids.get(alias["mount_accessor"])) is None:
+                lost.append(str(alias.get("mount_path") or alias["mount_accessor"]))
+                continue
+            data = {"name": alias["name"], "mount_accessor": accessor}
+            found[_key(data)] = data | (
+                {"custom_metadata": more} if (more := alias.get("custom_metadata")) else {}
+            )
+        return found, f"its aliases at {', '.join(lost)}" if lost else ""
+
+    def _write_identity(self, kind: str, data: JSON, ours: JSON | None, aliases: Mapping[Any, JSON]) -> None:
+        """Writes an entity or a group, and makes its aliases equal to `aliases`."""
+        path = f"identity/{kind}" + (f"/id/{ours['id']}" if ours else "")
+        answer = self._destination("update", path, data)
+        key, own = (ours or answer)["id"], _own_aliases(ours or {})
+        for name, alias in own.items():
+            if name not in aliases or _differences(aliases[name], alias):
+                self._destination("delete", f"identity/{kind}-alias/id/{alias['id']}")
+        for name, alias in aliases.items():
+            if name not in own or _differences(alias, own[name]):
+                self._destination("update", f"identity/{kind}-alias", {**alias, "canonical_id": key})
+        self._ours[kind][data["name"].lower()] = {"id": key}
+
+    def _take_identity(
+        self, kind: str, theirs: JSON, data: JSON, *, differs: str = "", is_unset: bool = False
+    ) -> ImportResult:
+        self._check_policies(data)
+        ours = self._ours[kind].get(theirs["name"].lower())
+        aliases, lost = self._aliases(_own_aliases(theirs).values())
+        own = _own_aliases(ours or {})
+        if ours is not None and not is_unset:
+            has_others = any(name not in aliases or _differences(aliases[name], own[name]) for name in own)
+            differs = _differences(data, ours) or ("it has other aliases here" if has_others else "")
+        absent = not differs and (ours is None or is_unset or bool(aliases.keys() - own.keys()))
+        write = partial(self._write_identity, kind, {**data, "name": theirs["name"]}, ours, aliases)
+        result = self._importer.decide(differs, write, absent=absent)
+        self._ids[theirs["id"]] = self._ours[kind].get(theirs["name"].lower(), theirs)["id"]
+        return result._replace(left_behind=lost)
+
+    def _entity(self, theirs: JSON, owners: Mapping[Any, JSON]) -> ImportResult:
+        name = theirs["name"].lower()
+        for key in self._aliases(theirs.get("aliases") or ())[0]:
+            if key in owners and owners[key]["name"].lower() != name:
+                raise errors.InvalidArgument(
+                    f"an alias of it belongs to the entity {owners[key]['name']} here: delete that"
+                )
+        data = {
+            "policies": theirs.get("policies") or [],
+            "metadata": theirs.get("metadata") or {},
+            "disabled": bool(theirs.get("disabled")),
+        }
+        user = "" if name in self._ours["entity"] else self._namesake(theirs)
+        differs = f"{user} exists here, and would be the same person" if user else ""
+        return self._take_identity("entity", theirs, data, differs=differs)
+
+    def _namesake(self, entity: JSON) -> str:
+        """Returns the path of a local user that has the name of an entity or of its alias; else ""."""
+        paths = [f"auth/unix/users/{entity['name']}"] + [
+            f"{alias['mount_path']}users/{alias['name']}"
+            for alias in entity.get("aliases") or ()
+            if _Method(alias.get("mount_path", "").rstrip("/"), "userpass") in self._methods
+        ]
+        return next(filter(self._find, paths), "")
+
+    def _group(self, theirs: JSON) -> ImportResult:
+        ours = self._ours["group"].get(theirs["name"].lower()) or {}
+        data = {
+            "type": theirs["type"],
+            "policies": theirs.get("policies") or [],
+            "metadata": theirs.get("metadata") or {},
+        }
+        for field in ("member_entity_ids", "member_group_ids") if theirs["type"] == "internal" else ():
+            # One that differs here stays a member, but does not become one.
+            kept = {key: own for key, own in self._kept.items() if own in (ours.get(field) or ())}
+            data[field] = [
+                own for key in theirs.get(field) or () if (own := self._ids.get(key) or kept.get(key))
+            ]
+        is_bare = ours.get("type") == theirs["type"] and not any(
+            ours.get(name) for name in (*_GROUP, "alias")
+        )
+        is_unset = is_bare and bool(ours.get("is_new") or _differences(data, ours))
+        return self._take_identity("group", theirs, data, is_unset=is_unset)
+
+    # --- roles ---
+
+    def _roles_of(self, method: _Method) -> None:
+        hindrance, path = self._hindrance, method.path
+        if method.type in ("jwt", "oidc", "cert"):
+            result = self._attempt("settings", f"{path}/config", partial(self._config, method))
+            if result.outcome in (DIFFERS, FAILED, LEFT_OUT):
+                hindrance = ImportResult(result.outcome, f"{path}/config is not the same here as there")
+        self._each(f"{path}/{ROLE_LISTS[method.type]}", partial(self._role, method, hindrance))
+
+    def _each(self, directory: str, take: Callable[[str], ImportResult]) -> None:
+        try:
+            names = self._source.names(directory)
+        except Refused as refused:
+            self._attempt("roles", directory, partial(ImportResult, LEFT_OUT, f"cannot be listed: {refused}"))
+            return
+        for name in names:
+            self._attempt("roles", f"{directory}/{name}", partial(take, name))
+
+    def _config(self, method: _Method) -> ImportResult:
+        path, lost = f"{method.path}/config", ""
+        try:
+            found = self._source.read(path) or {}
+            theirs = {name: value for name, value in found.items() if not name.endswith("_cache_size")}
+            revoked = self._source.names(f"{method.path}/crls") if method.type == "cert" else ()
+        except Refused as refused:
+            return ImportResult(LEFT_OUT, f"there: {refused}")
+        if missing := [name for name in revoked if self._find(f"{method.path}/crls/{name}") is None]:
+            return ImportResult(
+                FAILED, f"Vault does not give its CRLs out: write {method.path}/crls/{missing[0]}"
+            )
+        ours = self._find(path)
+        if ours and not theirs and method.type != "cert":
+            return ImportResult(FAILED, "it names an issuer here, and none there")
+        if (client := theirs.pop("oidc_client_id", "")) and not (ours or {}).get("oidc_client_id"):
+            lost = f"the client secret: write all fields again, with it and oidc_client_id={client}"
+        data = _supported(routes.find(method.type, "config", _UPDATE), theirs)
+        differs = _differences(data, ours or {})
+        is_unset = not any((ours or {}).get(name) for name in data) and any(data.values())
+        write = partial(self._destination, "update", path, data)
+        return self._importer.decide(differs, write, absent=is_unset)._replace(left_behind=lost)
+
+    def _find(self, path: str) -> JSON | None:
+        return self._destination.find(path) or None
+
+    def _role(self, method: _Method, hindrance: ImportResult | None, name: str) -> ImportResult:
+        below = f"{ROLE_LISTS[method.type]}/{name}"
+        path = f"{method.path}/{below}"
+        theirs, ours = _without_older_names(self._source.object(path)), self._find(path)
+        first, lost = {}, ""
+        if method.type == "approle":
+            theirs["role_id"] = self._source.object(f"{path}/role-id")["role_id"]
+            ours = ours and {**ours, **self._destination.read(f"{path}/role-id")}
+            lost = (
+                f"its secret IDs: write {path}/secret-id, or custom-secret-id"
+                if theirs.get("bind_secret_id")
+                else ""
+            )
+        elif method.type == "userpass" and ours is None:
+            first = {"password": base64.b64encode(os.urandom(33)).decode()}  # which nobody knows
+            lost = f"its password: write {path}/password"
+        self._check_policies(theirs)
+        data = _supported(routes.find(method.type, below, _UPDATE), theirs)
+        return self._write_role(path, data, ours, hindrance, first, lost)
+
+    def _write_role(
+        self,
+        path: str,
+        data: JSON,
+        ours: JSON | None,
+        hindrance: ImportResult | None,
+        first: JSON,
+        lost: str = "",
+    ) -> ImportResult:
+        differs = _differences(data, ours) if ours is not None else ""
+        if hindrance is not None and (ours is None or differs):
+            return hindrance
+        # A null would keep the local value.
+        emptied = {
+            name: type(ours[name])() for name in data if ours and ours.get(name) and data[name] is None
+        }
+        write = partial(self._destination, "update", path, {**data, **emptied, **first})
+        result = self._importer.decide(differs, write, absent=ours is None)
+        return result._replace(left_behind=lost if result.outcome == IMPORTED else "")
+
+    # --- SSH ---
+
+    def ssh(self, mount: MountPaths) -> None:
+        """Imports the roles of an SSH mount, unless that would let them sign with another authority."""
+        hindrance: ImportResult | None = None
+
+        def authority() -> ImportResult:
+            nonlocal hindrance
+            ours = _authority(self._destination.read, mount.here)
+            if ours and not self._importer.overwrites:
+                hindrance = ImportResult(DIFFERS, f"{mount.here}/ has another authority here")
+            if ours == _authority(self._source.object, mount.there):
+                hindrance = None
+                return ImportResult(UNCHANGED)
+            advice = (
+                f"write {mount.here}/config/ca, with your copy of it or for a new one that hosts must trust"
+            )
+            return ImportResult(LEFT_OUT, "the authority's private key" + ("" if ours else f": {advice}"))
+
+        def role(name: str) -> ImportResult:
+            theirs = dict(self._source.object(f"{mount.there}/roles/{name}"))
+            if theirs.get("key_type") != "ca":
+                return ImportResult(LEFT_OUT, "it is for one-time passwords: write a role with key_type=ca")
+            theirs["algorithm_signer"] = theirs.get("algorithm_signer") or "default"
+            for field in ("allowed_users", "allowed_domains", "default_user"):
+                theirs[field] = self.translate(theirs.get(field) or "")
+            extensions = theirs.get("default_extensions") or {}
+            theirs["default_extensions"] = {key: self.translate(value) for key, value in extensions.items()}
+            path, data = (
+                f"{mount.here}/roles/{name}",
+                _supported(ssh.ROUTES.find(f"roles/{name}", _UPDATE), theirs),
+            )
+            return self._write_role(path, data, self._find(path), hindrance, {})
+
+        self._attempt("keys", f"{mount.there}/config/ca", authority)
+        self._each(f"{mount.there}/roles", role)
+
+
+def _authority(read: Callable[[str], JSON], mount: str) -> Sequence[str]:
+    """Returns the type and the body of an SSH mount's public key; nothing if it has none, or hides it."""
+    try:
+        return str(read(f"{mount}/config/ca")["public_key"]).split()[:2]
+    except (Refused, errors.InvalidArgument, errors.NotFound):
+        return []
+
+
+def _read_all(side: SourceVault | LocalSecrets, kind: str) -> Mapping[str, JSON]:
+    keys = side.names(f"identity/{kind}/id")
+    with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
+        found = pool.map(side.read, (f"identity/{kind}/id/{key}" for key in keys))
+        return {one["id"]: one for one in found if one}
+
+
+def _key(alias: JSON) -> tuple[str, str]:
+    return alias["mount_accessor"], alias["name"].lower()
+
+
+def _own_aliases(item: JSON) -> Mapping[tuple[str, str], JSON]:
+    return {_key(alias): alias for alias in item.get("aliases") or [item.get("alias")] if alias}
+
+
+def _without_older_names(role: JSON) -> dict[str, Any]:
+    """Returns a role without its name, and with a field such as `period` under its name `token_period`."""
+    older = {name for name in role if f"token_{name}" in role}
+    found = {name: value for name, value in role.items() if name not in older and name != "name"}
+    return found | {f"token_{name}": role[name] for name in older if role[name] and not role[f"token_{name}"]}
+
+
+def _supported(route: RouteMatch | None, theirs: JSON) -> JSON:
+    """Returns the fields that a route takes. Raises InvalidArgument if another is set: it may be a limit."""
+    if route is None:
+        raise errors.InvalidArgument("this name is not possible here")
+    fields = route.route.fields(_UPDATE)
+    if unknown := sorted(name for name, value in theirs.items() if value and name not in fields):
+        raise errors.InvalidArgument(f"{unknown[0]}: is unknown to aspenfs; write the rest by hand")
+    return fields.check(theirs)[0]
+
+
+def _differences(theirs: JSON, ours: JSON) -> str:
+    """Returns a sentence that names the fields of `theirs` with another value in `ours`; else ""."""
+    names = [name for name, value in theirs.items() if _comparable(value) != _comparable(ours.get(name))]
+    return f"these are others here: {', '.join(names)}" if names else ""
+
+
+def _comparable(value: Any) -> Any:
+    """Returns a value without what the systems show differently: order, empty values, a host's netmask."""
+    if isinstance(value, list):
+        return sorted({re.sub(r"/(32|128)$", "", str(item).strip()) for item in value}) or None
+    return (value.strip() if isinstance(value, str) else value) or None

@@ -1,0 +1,110 @@
+"""Auth methods, roles and identities come over, can be imported again, and give nobody more rights."""
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
+from tests.features.secrets.cli.vault_import.test_policies import Node, outcomes, rule
+
+ROLE = "auth/ci/role/job"
+
+
+class Source(SourceVault):
+    """Another node as the source. `changed` replaces answers; False refuses the request."""
+
+    def __init__(self, **changed):
+        self.node, self.changed = Node(), changed
+        write = lambda path, **data: self.node("update", path, data)  # noqa: E731
+        write("sys/auth/ci", type="approle", config={"max_lease_ttl": "1h"})
+        write("sys/auth/people", type="userpass")
+        self.accessor = self.node.read("sys/auth")["ci/"]["accessor"]
+        write("auth/people/users/ann", password="secret", token_policies="wide")
+        write(ROLE, role_id="job-id", token_policies="wide", token_bound_cidrs="10.0.0.1")
+        write("auth/token/roles/jobs", allowed_policies_glob="w*")
+        job = write("identity/entity", name="job", metadata={"a": "b"})["id"]
+        write("identity/entity-alias", name="job-id", canonical_id=job, mount_accessor=self.accessor)
+        inner = write("identity/group", name="inner", member_entity_ids=[job])["id"]
+        write("identity/group", name="outer", policies="guard", member_group_ids=[inner])
+        alias = f"{{{{identity.entity.aliases.{self.accessor}.name}}}}"
+        self.node.write_policy("own", rule(f"secret/{alias}/{{{{identity.groups.ids.{inner}.name}}}}"))
+        self.node.write_policy("wide", rule("secret/*"))
+        self.node.write_policy("guard", rule("secret/data/admin", "deny"))
+        write("sys/mounts/ssh", type="ssh")
+        users = {"allowed_users": alias, "allowed_users_template": True}
+        write("ssh/roles/dev", key_type="ca", allow_user_certificates=True, **users)
+
+    def read(self, path, **query):
+        if self.changed.get(path) is False:
+            raise Refused(403, "permission denied")
+        try:
+            found = self.node("list" if query.get("list") else "read", path)
+        except (errors.NotFound, errors.InvalidArgument):
+            found = None
+        return {**(found or {}), **self.changed[path]} if path in self.changed else found
+
+
+def other_node():
+    """A node whose random ids differ from the source's."""
+    here = Node()
+    here.secrets.core.entropy.random_bytes(1001)
+    return here
+
+
+def test_everything_comes_with_its_ids_mapped_and_a_second_run_changes_nothing():
+    there, here = Source(), other_node()
+    revision, looked = here.secrets.store.revision, here.take(there, dry_run=True)
+    assert here.secrets.store.revision == revision
+    first = here.take(there)
+    assert first.is_complete, first.notes
+    assert first.counts == looked.counts
+    assert (first.counts["roles"], first.counts["identities"]) == ({"imported": 4}, {"imported": 3})
+    assert {ROLE, "auth/people/users/ann"} <= {left["path"] for left in first.left_behind}
+    accessor, inner = here.read("sys/auth")["ci/"]["accessor"], here.read("identity/group/name/inner")
+    assert accessor != there.accessor
+    job = here.read("identity/entity/name/job")
+    assert (job["aliases"][0]["mount_accessor"], len(job["group_ids"])) == (accessor, 2)
+    assert all(key in here.read("sys/policies/acl/own")["policy"] for key in (accessor, inner["id"]))
+    assert accessor in here.read("ssh/roles/dev")["allowed_users"]
+    assert here.read(f"{ROLE}/role-id") == {"role_id": "job-id"}
+    assert here.read("sys/auth/ci/tune")["max_lease_ttl"] == 3600
+    revision = here.secrets.store.revision
+    assert here.take(there).is_complete
+    assert here.secrets.store.revision == revision
+
+    here("update", ROLE, {"token_num_uses": 5})
+    assert outcomes(here.take(there))[ROLE] == "differs"
+    assert outcomes(here.take(there, overwrites=True))[ROLE] == "overwritten"
+    assert here.read(ROLE)["token_num_uses"] == 0
+
+
+@pytest.mark.parametrize(
+    ("changed", "path", "data", "cause"),
+    [
+        ({}, "sys/policies/acl/wide", {"policy": rule("*")}, "grant the policy wide"),
+        ({}, "identity/group", {"name": "inner", "policies": "mine"}, "inner restricts logins"),
+        ({}, "auth/unix/users/job", {"uid": 1000}, "job restricts logins"),
+        ({}, "sys/auth/ci", {"type": "userpass"}, "of type userpass here"),
+        ({"identity/group/id": False}, "", {}, "cannot be read"),
+        ({"identity/mfa/login-enforcement": {"keys": ["all"]}}, "", {}, "second factor"),
+        ({ROLE: {"bound_to_the_moon": True}}, "", {}, "bound_to_the_moon"),
+    ],
+)
+def test_no_role_comes_that_would_give_more_rights_here(changed, path, data, cause):
+    here = other_node()
+    if path:
+        here("update", path, data)
+    assert cause in str(here.take(Source(**changed)).notes)
+    assert here.find(ROLE) is None
+
+
+def test_an_existing_user_does_not_become_the_sources_person_of_that_name():
+    there, here = Source(), other_node()
+    accessor = there.node.read("sys/auth")["people/"]["accessor"]
+    ann = there.node("update", "identity/entity", {"name": "ann", "policies": "wide"})["id"]
+    there.node(
+        "update", "identity/entity-alias", {"name": "a", "canonical_id": ann, "mount_accessor": accessor}
+    )
+    here("update", "sys/auth/people", {"type": "userpass"})
+    here("update", "auth/people/users/a", {"password": "mine"})
+    assert outcomes(here.take(there))["identity/entity/name/ann"] == "differs"
+    assert here.find("identity/entity/name/ann") is None
