@@ -100,6 +100,10 @@ def shown(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, default=str)
 
 
+def unknown_templates(text: str) -> Sequence[str]:
+    return [template for template in _TEMPLATE.findall(text) if not _KNOWN.fullmatch(template)]
+
+
 def value_of(template: str, entity: str, values: Mapping[str, str]) -> str:
     """Returns a template's value for a caller with the name `entity` and `Person.values`; "" if it has none.
 

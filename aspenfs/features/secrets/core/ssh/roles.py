@@ -101,6 +101,11 @@ def _check(role: SshRole) -> None:
             f"algorithm_signer: is not one of {', '.join(keys.SIGNERS)}; ssh-rsa signs with SHA-1, which "
             "OpenSSH refuses"
         )
+    for name in ("allowed_domains", "allowed_users", "default_extensions", "default_user"):
+        given = getattr(role, name)
+        text = given if isinstance(given, str) else " ".join(given.values())
+        if getattr(role, f"{name}_template") and (unknown := rules.unknown_templates(text)):
+            raise errors.InvalidArgument(f"{name}: these templates are unknown: {listed(unknown)}")
     if not set(_KEY_ID_PART.findall(role.key_id_format)) <= set(_KEY_ID_PARTS):
         raise errors.InvalidArgument(f"key_id_format: can only have {', '.join(_KEY_ID_PARTS)} in braces")
 

@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import CallerIdentity
+from aspenfs.features.secrets.core.request import CallerIdentity, Person
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.ssh import keys
 from tests.features.forge.hosted import in_trio
@@ -106,6 +106,7 @@ async def test_a_request_outside_the_role_is_refused_by_name():
         (USERS | {"algorithm_signer": "rsa-sha2-256"}, {}, "needs an authority with an RSA key"),
         (USERS | {"algorithm_signer": "ssh-rsa"}, {}, "SHA-1"),
         (USERS | {"cidr_list": "10.0.0.0/8"}, {}, "cidr_list"),
+        (USERS | {"default_user": "{{user}}", "default_user_template": True}, {}, "templates are unknown"),
         (USERS | {"key_id_format": "{{name}}"}, {}, "key_id_format"),
         ({"key_type": "otp", "cidr_list": "10.0.0.0/8"}, {}, "one-time passwords"),
     ]:
@@ -132,7 +133,7 @@ async def test_the_role_and_the_mount_bound_the_lifetime():
 
 @in_trio
 async def test_a_template_gives_one_principal_or_none():
-    secrets, name = await authority(), "{{identity.entity.name}}"
+    secrets, name = await authority(), "{{identity.entity.metadata.login}}"
     role = USERS | {"allowed_users": name, "allowed_users_template": True, "allow_empty_principals": True}
     role |= {"default_user": name, "default_user_template": True}
     await secrets("update", "ssh/roles/r", role)
@@ -140,7 +141,8 @@ async def test_a_template_gives_one_principal_or_none():
 
     async def sign(user, wanted):
         data = {"public_key": KEY, "valid_principals": wanted}
-        return await ask(engine, "update", "sign/r", data, CallerIdentity(name="", entity=user))
+        person = Person(values=frozenset({(name.strip("{}"), user)}))
+        return await ask(engine, "update", "sign/r", data, CallerIdentity(name="", person=person))
 
     assert "Principals: ann Critical" in shown((await sign("ann", "")).data["signed_key"])
     for user in ("", "eve,root", "*", "r??t", " root"):
