@@ -15,7 +15,7 @@ PAGE = Path(__file__).parents[6] / "docs/secrets/jwt.md"
 
 
 @in_trio
-async def test_the_manuals_roles_admit_the_tokens_of_their_own_platform():
+async def test_the_manuals_roles_admit_their_own_job_and_no_neighbour():
     roles, shapes = (
         re.findall(r"<<'END'\n(.*?)END", PAGE.read_text(), re.DOTALL),
         (GITHUB, GITLAB, KUBERNETES),
@@ -23,8 +23,8 @@ async def test_the_manuals_roles_admit_the_tokens_of_their_own_platform():
     async with configured() as (node, issuer):
         for role, own in zip(roles, shapes, strict=True):
             await node.role(**json.loads(role))
-            for shape in shapes:
-                assert await (node.login if shape is own else node.refuses)(issuer.token(shape))
+            assert await node.login(issuer.token(own))
+            assert await node.refuses(issuer.token(own, sub="other", repository_id="1", project_id="1"))
 
 
 @in_trio
@@ -163,3 +163,19 @@ async def test_a_role_that_is_unbound_or_ambiguous_is_refused():
             with pytest.raises(errors.InvalidArgument, match=text):
                 await node("update", "auth/jwt/role/new", ROLE | changes)
         assert (await node("list", "auth/jwt/role")).data == {"keys": ["r"]}
+
+
+@in_trio
+async def test_the_groups_of_the_last_login_give_their_policies_to_one_entity():
+    async with configured() as (node, issuer):
+        await node.role(user_claim="user_login", groups_claim="groups_direct")
+        accessor = (await node("read", "sys/auth")).data["jwt/"]["accessor"]
+        group = await node("update", "identity/group", {"name": "ops", "type": "external", "policies": "ops"})
+        alias = {"name": "acme/ops", "mount_accessor": accessor, "canonical_id": group.data["id"]}
+        await node("update", "identity/group-alias", alias)
+        first = await node.login(issuer.token(GITLAB))
+        assert first["identity_policies"] == ["ops"]
+        second = await node.login(issuer.token(GITLAB, groups_direct="acme/web"))
+        assert second["entity_id"] == first["entity_id"]
+        assert not second.get("identity_policies")
+        assert (await node.login(issuer.token(GITLAB, user_login="bob")))["entity_id"] != first["entity_id"]
