@@ -9,11 +9,17 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+import trio
 
 from aspenfs import errors
+from aspenfs.features.exports.core import credentials, key_proof
+from aspenfs.features.exports.core.protocol import LoginRequest
+from aspenfs.features.exports.service import dial
+from tests.features.secrets.issuer import GITHUB, Issuer
 from tests.mount.clients import ClientHost, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster
 from tests.mount.mounting import BIN, wait_for
+from tests.mount.networks import free_port
 from tests.mount.smart_http import Server
 from tools.harness.fixtures import Loopback
 
@@ -50,6 +56,22 @@ def host(server) -> Iterator[ClientHost]:
     with closing(ClientHost(1, server.mount.network)) as host:
         host.extra |= {"HOME": str(host.base), "XDG_CONFIG_HOME": str(host.base / ".config")}
         yield host
+
+
+@pytest.fixture(scope="module")
+def issuer(shared) -> Iterator[Issuer]:
+    with Issuer() as issuer:
+        shared.write("sys/auth/jwt", type="jwt")
+        shared.write("auth/jwt/config", jwt_supported_algs=["ES256"], **issuer.browser_config())
+        yield issuer
+
+
+def problems(host) -> str:
+    return str(host.call("status")["problems"])
+
+
+def trust(server) -> tuple[str, str]:
+    return "--ca-cert", server.certificate
 
 
 def approle(server, name: str, **settings) -> str:
@@ -101,9 +123,7 @@ def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
         proof.write_text("wrong")
         (second,) = tokens(server, "approle")
         server.write("auth/token/revoke-accessor", accessor=second)
-        assert wait_for(
-            lambda: "the login at auth/approle fails" in str(host.call("status")["problems"]), WAIT_S
-        )
+        assert wait_for(lambda: "the login at auth/approle fails" in problems(host), WAIT_S)
         assert "Permission denied" in host.sh("cat secrets/secret/work/s 2>&1", check=False)
         proof.write_text(good)
         host.wait_connected()
@@ -163,3 +183,73 @@ def test_a_person_logs_in_for_secrets_and_for_git(server, host):
     assert b"run `aspen login" in host.run(*clone, check=False).stderr
     saved.write_text(json.dumps(content))
     assert "run `aspen login" in host.refused("secrets", "get", "secret/a/b")
+
+
+def test_a_job_with_only_a_jwt_reads_its_one_secret_until_it_is_disabled(server, host, issuer):
+    accessor = server.call("secrets.request", operation="read", path="sys/auth")["data"]["jwt/"]["accessor"]
+    own = f"secret/data/work/{{{{identity.entity.aliases.{accessor}.name}}}}"
+    rules = "".join(f'path "{path}" {{ capabilities = ["read"] }}\n' for path in ("exports/work", own))
+    server.write("sys/policies/acl/job", policy=rules)
+    role = {"user_claim": "workflow", "bound_audiences": [GITHUB["aud"]], "token_policies": ["job"]}
+    server.write("auth/jwt/role/ci", role_type="jwt", **role)
+    for name in ("deploy", "other"):
+        server.write(f"secret/data/work/{name}", data={"value": f"of {name}"})
+    host.extra["ID_TOKEN"] = issuer.token(GITHUB)
+
+    host.attach("", *line(server), "--method", "jwt", "--role", "ci", "--proof-command", "printenv ID_TOKEN")
+    assert host.sh("cat secrets/secret/work/deploy") == "of deploy"
+    assert not host.sh("cat secrets/secret/work/other", check=False)
+
+    (token,) = tokens(server, "jwt")
+    entity = server.write("auth/token/lookup-accessor", accessor=token)["data"]["entity_id"]
+    server.write(f"identity/entity/id/{entity}", name="deploy")
+    host.restart()
+    host.wait_connected()
+    assert [one["client"] for one in server.call("client.list")["sessions"] if one["connected"]] == ["deploy"]
+    server.write(f"identity/entity/id/{entity}", disabled=True)
+    assert wait_for(lambda: "the login at auth/jwt as ci fails" in problems(host), WAIT_S)
+    assert not host.sh("cat secrets/secret/work/deploy", check=False)
+
+
+def test_a_certificate_needs_its_key_in_each_connection_and_ends_with_its_revocation(server, host):
+    root = server.write("pki/root/generate/internal", common_name="ca", key_type="ec", ttl="2h")["data"]
+    server.write("pki/roles/hosts", allow_any_name=True, key_type="ec")
+    issued = server.write("pki/issue/hosts", common_name="web-1", ttl="1h")["data"]
+    server.write("sys/auth/cert", type="cert")
+    server.write("auth/cert/certs/hosts", certificate=root["certificate"], token_policies=["export-work"])
+    (pem := host.base / "host.pem").write_text(f"{issued['certificate']}\n{issued['private_key']}\n")
+
+    async def replay() -> None:
+        public = credentials.decode(line(server)[1].encode())
+        authorities = await dial.fetch_authorities(public.addresses[0], public.fingerprints)
+        signed = key_proof.sign(pem.read_bytes(), pem.read_bytes(), b"of another connection")
+        request = LoginRequest(bytes(16), "work", "cert", "cert", "", "", *signed)
+        await dial.log_in(public.addresses[0], authorities, request, ())
+
+    with pytest.raises(errors.InvalidArgument, match="certificate"):
+        trio.run(replay)
+    login = "--method", "cert", "--client-cert", str(pem)
+    assert b"export-work" in host.aspen("login", f"localhost:{server.port}", *trust(server), *login)
+    host.attach("", *line(server), *login)
+    host.sh("touch files/work/by-certificate")
+    server.write("pki/revoke", serial_number=issued["serial_number"])
+    assert wait_for(lambda: "the login at auth/cert fails" in problems(host), WAIT_S)
+
+
+def test_a_person_logs_in_by_password_and_in_a_browser(server, host, issuer):
+    login = "login", f"localhost:{server.port}", *trust(server)
+    server.write("sys/auth/userpass", type="userpass")
+    server.write("auth/userpass/users/ann", password=" two words ")
+    assert "ann" in json.loads(host.aspen(*login, "--user", "ann", "--json", stdin=b" two words \n"))["name"]
+
+    port = str(free_port())
+    back = [f"http://localhost:{port}/oidc/callback"]
+    server.write("auth/jwt/role/people", user_claim="email", allowed_redirect_uris=back)
+    # The first request plays another web page, whose callback must not count.
+    (browser := host.base / "browser").write_text(
+        f'#!/bin/sh\ncurl -sL "{back[0]}?state=x&code=y" "$1" >&2\n'
+    )
+    browser.chmod(0o700)
+    host.extra["BROWSER"] = str(browser)
+    oidc = "--method", "oidc", "--path", "jwt", "--role", "people", "--callback-port", port
+    assert b"ann@example.net" in host.aspen(*login, *oidc)
