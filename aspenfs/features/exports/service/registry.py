@@ -53,7 +53,10 @@ class Grant(NamedTuple):
     @property
     def holder(self) -> str:
         """What stays the same when a client logs in again: the token's entity, if it has one."""
-        return f"entity {self.identity.entity}" if self.identity.entity else f"token {self.identity.shown}"
+        identity = self.identity
+        if identity.person.is_linked:  # its name may change
+            return f"id {identity.person.id}"
+        return f"name {identity.entity}" if identity.entity else f"token {identity.shown}"
 
     def with_certificates(self, chain: Sequence[bytes]) -> "Grant":
         return self._replace(identity=replace(self.identity, certificates=chain)) if chain else self
