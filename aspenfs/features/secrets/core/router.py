@@ -249,7 +249,15 @@ class SecretsCore:
             return known
         await self.seal.prepare()
         opened = self.opened()
-        identity, hashed = await self._identify(opened, caller), await opened.path_hashes.load()
+        hashed = await opened.path_hashes.load()
+        refusal = self._entry(caller, SecretsOperation.READ, hashed("secrets"))
+        try:
+            identity = await self._identify(opened, caller, refusal)
+        except errors.AccessDenied:
+            if refusal.access.entity:  # it is disabled, and no request will follow that could be audited
+                with refusal:
+                    raise
+            raise
         who = caller._replace(uid=identity.uid, gid=identity.gid, pid=identity.pid)
         authorizer = Authorizer(
             identity,
