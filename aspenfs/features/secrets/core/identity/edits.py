@@ -63,12 +63,12 @@ class IdentityEditor:
         subject = replace(
             subject, **changes, is_disabled=fields.boolean(data, "disabled", subject.is_disabled)
         )
+        made = {"id": subject.id, "name": subject.name}
         if kind == GROUP:
             await self._write_group(subject, former is None, data)
-        else:
-            self._draft.put(subject)
-        made = {"id": subject.id, "name": subject.name, **({"aliases": None} if kind == ENTITY else {})}
-        return DONE if former else SecretsResponse(data=made)
+            return DONE if former else SecretsResponse(data=made)
+        self._draft.put(subject)
+        return SecretsResponse(status=200) if former else SecretsResponse(data={**made, "aliases": None})
 
     async def _write_group(self, group: IdentitySubject, is_new: bool, data: JSON) -> None:
         kind = fields.text(data, "type", "") or ("external" if group.is_external else "internal")

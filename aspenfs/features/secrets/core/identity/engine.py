@@ -142,7 +142,7 @@ class IdentityEngine:
     # --- answers ---
 
     async def _show(self, one: IdentitySubject) -> JSON:
-        aliases = [self._show_alias(one, alias) for alias in one.aliases]
+        aliases = [self._show_alias(one, alias, is_whole=one.kind == ENTITY) for alias in one.aliases]
         shown = {
             "id": one.id,
             "name": one.name,
@@ -170,7 +170,9 @@ class IdentityEngine:
             "inherited_group_ids": [id_ for id_ in groups if id_ not in one.groups],
         }
 
-    def _show_alias(self, owner: IdentitySubject, alias: IdentityAlias) -> dict[str, Any]:
+    def _show_alias(
+        self, owner: IdentitySubject, alias: IdentityAlias, *, is_whole: bool = True
+    ) -> dict[str, Any]:
         mount = self._methods().get(alias.accessor)
         return {
             "id": alias.id,
@@ -180,8 +182,7 @@ class IdentityEngine:
             "mount_path": f"{mount.path}/" if mount else "",
             "mount_type": mount.type if mount else "",
             "metadata": alias.metadata or None,
-            "custom_metadata": alias.custom_metadata or None,
-            "local": False,
+            **({"custom_metadata": alias.custom_metadata or None, "local": False} if is_whole else {}),
             "merged_from_canonical_ids": None,
             **_times(alias),
         }

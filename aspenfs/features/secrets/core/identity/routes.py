@@ -4,10 +4,10 @@ from typing import Final
 
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
 
-_ENTITY: Final = Fields("id name metadata policies disabled")
-_GROUP: Final = Fields("id name metadata policies type member_entity_ids member_group_ids")
+_ENTITY: Final = Fields("id name metadata policies disabled", external_id="", scim_client_id="")
+_GROUP: Final = Fields("id name metadata policies type member_entity_ids member_group_ids", scim_client_id="")
 _GROUP_ALIAS: Final = Fields("id name mount_accessor canonical_id")
-_ENTITY_ALIAS: Final = _GROUP_ALIAS | Fields("entity_id custom_metadata")
+_ENTITY_ALIAS: Final = _GROUP_ALIAS | Fields("entity_id custom_metadata", external_id="", issuer="")
 _LOOKUP: Final = Fields("id name alias_id alias_name alias_mount_accessor")
 # `force` overrides conflicts between MFA secrets, of which there are none.
 _MERGE: Final = Fields("from_entity_ids to_entity_id conflicting_alias_ids_to_keep", force=(True, False))
@@ -16,7 +16,7 @@ _MERGE: Final = Fields("from_entity_ids to_entity_id conflicting_alias_ids_to_ke
 def _routes(kind: str, taken: Fields, *keys: str) -> list[ApiRoute]:
     routes = [ApiRoute(f"identity/{kind}", update=taken)]
     for key in keys:
-        others = Fields(" ".join(taken.taken - {key}))
+        others = Fields(" ".join(taken.taken - {key}), **taken.unsupported)
         routes += [
             ApiRoute(f"identity/{kind}/{key}", list=NONE),
             ApiRoute(f"identity/{kind}/{key}/{{{key}}}", read=NONE, update=others, delete=NONE),
