@@ -100,7 +100,8 @@ class People:
         account = self._accounts(user)
         uid, own = (account.uid, account.name) if account else (rule.uid if rule else None, user)
         id_ = self._index.of_account(uid, own) or self._index.named(ENTITY, name)
-        return _namesake(await self._entity(id_ or name))  # the id of an AppRole's entity is its name
+        of_role = name if ":" in name else ""  # an AppRole's name is also its entity's id
+        return _namesake(await self._entity(id_ or of_role))
 
     async def _of_user(self, uid: int, gid: int) -> Person:
         account = self._accounts(str(uid))

@@ -194,6 +194,7 @@ def test_a_local_user_and_a_login_are_one_person():
         assert (await at.readable(named), named["entity_id"]) == ([], "dee")  # as narrow as it was made
         for who in (at.people.who(ACCOUNT.uid), await at.principal(auth), await at.principal(named)):
             assert (who.name, {"daemon", "@team"} - who.names) == ("dee", set())
+        assert (await at.principal(await at.forge_token(id_))).name == id_
         other = await at.entity("daemon", (at.accessor, "sub-2"))
         assert (await at.principal(await at.login("sub-2"))).name == f"entity:{other}"
         await at.write("identity/entity-alias", canonical_id=id_, mount_accessor=TOKEN, name="dee")
