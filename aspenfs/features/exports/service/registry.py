@@ -56,7 +56,8 @@ class Grant(NamedTuple):
         identity = self.identity
         if identity.person.is_linked:  # its name may change
             return f"id {identity.person.id}"
-        return f"name {identity.entity}" if identity.entity else f"token {identity.shown}"
+        is_named = identity.entity not in ("", "root")  # which every token inherits that root makes
+        return f"name {identity.entity}" if is_named else f"token {identity.shown}"
 
     def with_certificates(self, chain: Sequence[bytes]) -> "Grant":
         return self._replace(identity=replace(self.identity, certificates=chain)) if chain else self
