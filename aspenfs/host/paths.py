@@ -4,6 +4,7 @@ The daemon, `mount.aspen`, `aspen` and tools/ share these names. The log and the
 files.
 """
 
+import contextlib
 import os
 import zlib
 from collections.abc import Mapping
@@ -16,6 +17,7 @@ STATE_DIR_VARIABLE = "ASPEN_STATE_DIR"
 ADDRESS_VARIABLE = "ASPEN_ADDRESS"  # chooses one of the logins of `aspen login`
 ROOT_STATE_DIR = Path("/var/lib/aspenfs")
 ROOT_RUNTIME_DIR = Path("/run/aspenfs")
+ROOT_USERS_DIR = Path("/run/aspenfs-users")
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of unix(7), less its final NUL
 
 
@@ -80,6 +82,37 @@ def state_directory(environ: Mapping[str, str], uid: int, override: str | None =
             f"{SOCKET_PATH_BYTES_MAX} bytes; choose a shorter one with {STATE_DIR_VARIABLE} or -o state_dir="
         )
     return directory
+
+
+def users_socket(state: Path, owner: int) -> Path:
+    """Returns the socket for other users of the node that `owner` runs in the state directory `state`.
+
+    It lies outside the state directory, which is closed to them.
+    """
+    above = ROOT_USERS_DIR if owner == 0 else Path(f"/tmp/aspenfs-users-{owner}")
+    return above / f"{zlib.crc32(os.fsencode(state)):08x}.sock"
+
+
+def choose_socket(environ: Mapping[str, str], uid: int, override: str | None = None) -> Path:
+    """Returns the socket on which user `uid` reaches keys, events and topics. Raises as `state_directory`.
+
+    That is the control socket of the user's state directory, or the users' socket if the node is another
+    user's. A user who names no state directory and has no node gets root's node.
+    """
+    state = ROOT_STATE_DIR
+    if uid == 0 or override is not None or environ.get(STATE_DIR_VARIABLE):
+        state = state_directory(environ, uid, override).path
+    else:
+        with contextlib.suppress(errors.InvalidArgument):  # a service may have no home
+            if os.path.exists((own := state_directory(environ, uid)).lock):
+                return own.control_socket
+    owner = next(path for path in (state, *state.parents) if os.path.exists(path)).stat().st_uid
+    if uid not in (0, owner):
+        shared = users_socket(state, owner)
+        with contextlib.suppress(OSError):
+            if shared.parent.lstat().st_uid == owner == shared.lstat().st_uid:  # anybody can write in /tmp
+                return shared
+    return state_directory(environ, uid, override).control_socket
 
 
 def default_state_path(environ: Mapping[str, str], uid: int) -> Path:
