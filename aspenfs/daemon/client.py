@@ -244,10 +244,12 @@ class Client:
     def _login_failed(self) -> tuple[str, str]:
         known, login = self._link.credentials, self._link.login
         wait_s = max(0, round(login.retries_at_s - time.time()))
+        advice = "check the proof and the role"
+        if f"the export {known.export} " in login.failure:
+            advice = f"the role needs the policy export-{known.export}, or `read` on exports/{known.export}"
         return (
             f"the login at {known.login} fails: {login.failure}",
-            f"check the proof and the role, which needs the policy export-{known.export}"
-            + (f"; the next attempt is in {wait_s} s" if "export" in self._facts else ""),
+            advice + (f"; the next attempt is in {wait_s} s" if "export" in self._facts else ""),
         )
 
     def _disconnected(self) -> tuple[str, str]:

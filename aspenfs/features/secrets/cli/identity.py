@@ -150,6 +150,7 @@ def link(settings: GlobalOptions, name: str, aliases: tuple[str, ...]) -> None:
     holders = {given: _by_alias(settings, given) for given in aliases}
     entity = _find(settings, name)
     for given, holder in holders.items():
+        _check_free(settings, entity, given, holder)
         if holder and holder["id"] != entity.get("id") and holder["name"] != f"entity_{holder['id'][:8]}":
             raise Failure(
                 f"{given} belongs to {holder['name']}",
@@ -170,6 +171,40 @@ def link(settings: GlobalOptions, name: str, aliases: tuple[str, ...]) -> None:
             wanted = {"to_entity_id": id_, "from_entity_ids": [holder["id"]]}
             ask(settings, "update", "identity/entity/merge", wanted)
     click.echo(f"{name} is {_printable(', '.join(_aliases(_entity(settings, id_))))}")
+
+
+def _check_free(
+    settings: GlobalOptions, entity: Mapping[str, Any], given: str, holder: Mapping[str, Any]
+) -> None:
+    """Raises Failure if `entity` has another alias in the method of `given`, or no such user exists."""
+    (accessor, name), method = _alias(settings, given), given.partition(":")[0]
+    for alias in entity["aliases"] if entity and entity["id"] != holder.get("id") else ():
+        if alias["mount_accessor"] == accessor:
+            other = _printable(f"{method}:{alias['name']}")
+            advice = f"`aspen identity unlink {other}` removes that"
+            raise Failure(f"{entity['name']} is {other}, and has one alias in each method", advice=advice)
+    if accessor.startswith("userpass_"):
+        try:
+            ask(settings, "read", f"auth/{method}/users/{name}")
+        except Failure as failure:
+            if failure.name == "NotFound":
+                click.echo(f"aspen: warning: auth/{method} has no user {_printable(name)} yet", err=True)
+
+
+@identity.command()
+@click.argument("alias", metavar="METHOD:NAME")
+@click.pass_obj
+def unlink(settings: GlobalOptions, alias: str) -> None:
+    """Take the login METHOD:NAME from its entity. Its next login creates a new one.
+
+    The tokens that it has got stay with the entity.
+    """
+    if not (entity := _by_alias(settings, alias)):
+        raise Failure(f"no identity is {_printable(alias)}", advice="`aspen identity list` shows the aliases")
+    accessor = _alias(settings, alias)[0]
+    [id_] = (one["id"] for one in entity["aliases"] if one["mount_accessor"] == accessor)
+    ask(settings, "delete", f"identity/entity-alias/id/{id_}")
+    click.echo(f"{entity['name']} is no longer {_printable(alias)}")
 
 
 @identity.command()

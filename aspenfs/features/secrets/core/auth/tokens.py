@@ -143,6 +143,7 @@ class Tokens:
             name=f"token {token.accessor}" if token.accessor else f"batch token {token.display_name}",
             policies=tuple(token.policies),
             entity=person.name_for(token.entity),
+            display_name=token.display_name,
             token=token.accessor,
             metadata=token.meta or {},
             shown=shown,

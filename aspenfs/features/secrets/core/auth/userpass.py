@@ -196,6 +196,11 @@ class PasswordUsers:
             if not user.hashed:
                 raise errors.InvalidArgument("missing password")
             warnings, row = user.check(context.tuned(), former), f"user/{name}"
+            if hashed and _password(data).endswith((b"\n", b"\r")):
+                warnings = [
+                    *warnings,
+                    "the password ends with a line break, which nobody can type at a login",
+                ]
             with suppress(errors.Conflict):  # another request has changed the user meanwhile
                 await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
                 return SecretsResponse(warnings=warnings)

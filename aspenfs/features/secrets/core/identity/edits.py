@@ -16,6 +16,7 @@ from aspenfs.features.secrets.core.identity.rows import (
     IdentityEdit,
     IdentityRows,
     IdentitySubject,
+    alias_name,
 )
 from aspenfs.features.secrets.core.request import DONE, JSON, SecretsResponse
 
@@ -149,7 +150,7 @@ class IdentityEditor:
             raise errors.InvalidArgument("invalid alias ID provided")
         name = fields.text(data, "name", "") or (known[1].name if known else "")
         accessor = fields.text(data, "mount_accessor", "") or (known[1].accessor if known else "")
-        self._check_alias(kind, accessor, name)
+        self._check_alias(kind, accessor, name := alias_name(accessor, name))
         holder = await self._rows.by_alias(kind, accessor, name)
         if holder is not None and (taken := holder.alias_in(accessor)) and taken.id != id_:
             if known is not None or kind == GROUP:

@@ -129,11 +129,11 @@ class IdentityRows:
 
     async def key_of(self, accessor: str, name: str) -> str:
         """Returns what stands for an alias in the index. It is a digest, since a role ID is a credential."""
-        return name if accessor in (UNIX, TOKEN) else await self._digests.of(name)
+        return name.lower() if accessor in (UNIX, TOKEN) else await self._digests.of(name)
 
     async def by_alias(self, kind: str, accessor: str, name: str) -> IdentitySubject | None:
         """Returns the entity or group with this alias. Case matters, as it does for the subject of a JWT."""
-        key = await self.key_of(accessor, name)
+        key = await self.key_of(accessor, name := alias_name(accessor, name))
         found = await self.get(kind, self.index.one(f"{kind}-alias", accessor, key))
         alias = found.alias_in(accessor) if found is not None else None
         return found if alias is not None and alias.name == name else None
@@ -267,3 +267,8 @@ def _steps(
 
 def _row(kind: str, id_: str) -> str:
     return f"{kind}/{segment(id_[:200])}"
+
+
+def alias_name(accessor: str, name: str) -> str:
+    """Returns a name as the logins of that mount report it. An alias in another spelling would match none."""
+    return name.lower() if accessor.startswith("userpass_") else name

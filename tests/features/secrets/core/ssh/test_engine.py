@@ -52,6 +52,13 @@ async def signed(secrets, role, request, caller=ROOT):
 
 
 @in_trio
+async def test_a_certificate_names_the_holder_of_the_token():
+    secrets = await authority()
+    token = (await secrets("update", "auth/token/create", {"display_name": "ann"})).auth["client_token"]
+    assert 'Key ID: "vault-token-ann-' in shown(await signed(secrets, USERS, {}, CallerCredentials(token)))
+
+
+@in_trio
 async def test_a_certificate_says_what_the_role_allows():
     secrets = await authority()
     defaults = {"default_extensions": {"permit-pty": ""}, "allowed_extensions": "permit-user-rc"}

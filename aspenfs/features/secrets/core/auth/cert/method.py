@@ -237,6 +237,6 @@ def _matches(shown: Sequence[bytes], rows: Mapping[str, bytes], now: datetime) -
 METHOD: Final = AuthMethodType(
     CertLogins,
     _ROUTES,
-    refusal="failed to match all constraints for this login certificate",
+    refusal="failed to match all constraints for this login certificate; the reason is in the audit trail",
     folded=(_A_ROLE, _A_CRL),
 )
