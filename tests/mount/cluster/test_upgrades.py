@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 
@@ -88,6 +89,10 @@ def check_events_work(node: Node, other: Node) -> None:
     revision = node.call("kv.txn", then=[{"op": "put", "key": b"upgraded", "value": b""}])["revision"]
     assert b"kv/upgraded" in other.aspen("watch", "kv/", "--from-revision", str(revision), "--count", "1")
     assert "kv/upgraded" in other.sh("until cat topics/jobs/0/0; do sleep 0.1; done")
+
+
+def write(node: Node, path: str, **data: str) -> dict:
+    return node.call("secrets.request", operation="update", path=path, data=data)
 
 
 def fill(node: Node) -> str:
@@ -276,6 +281,14 @@ def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: 
         assert share_locks(first, last)
         assert len(set(cluster.digests().values())) == 1
         assert (level(first), to_upgrade(first)) == (levels.TRASH, ["n2", "n3"])
+        for words in ("sys/auth/userpass type=userpass", "sys/mounts/ssh type=ssh", "identity/entity name=a"):
+            assert "on n2, n3" in first.refused("secrets", "write", *words.split())
+        write(first, "sys/auth/approle", type="approle")
+        write(first, "auth/approle/role/job", role_id="job")
+        secret_id = write(first, "auth/approle/role/job/secret-id")["data"]["secret_id"]
+        login = partial(write, path="auth/approle/login", role_id="job", secret_id=secret_id)
+        for maker, user in ((first, last), (last, first)):
+            write(user, "auth/token/renew", token=login(maker)["auth"]["client_token"])
         assert "on n2, n3" in first.refused("snapshot", "create")
         assert "on n2, n3" in first.refused("snapshot", "schedule", "daily=7")
         for node in (second, last):
