@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from aspenfs.console.client import TIMEOUT_SECONDS
+from aspenfs.client.connection import TIMEOUT_SECONDS
 from aspenfs.console.options import GlobalOptions, LazyGroup
 from aspenfs.console.output import EXIT_CODES_HELP
 from aspenfs.durations import parse_duration_s

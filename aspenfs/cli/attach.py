@@ -14,7 +14,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.login_options import LoginOptions, login_options
 from aspenfs.console.options import json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json

@@ -25,8 +25,8 @@ from aspenfs import errors
 from aspenfs.backup import encoding
 from aspenfs.backup.format import BackupHeader, BackupTrailer
 from aspenfs.backup.verification import BackupProgress, BackupVerifier, Readable, read
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.amounts import RETENTION
-from aspenfs.console.client import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,

@@ -16,7 +16,7 @@ from aspenfs import errors
 from aspenfs.chunks.bucket import logins, ownership
 from aspenfs.chunks.bucket.port import BucketAddress, parse_url
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 
 
 def located(url: str | None) -> BucketAddress:

@@ -9,7 +9,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli.bucket_login import access
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,

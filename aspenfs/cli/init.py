@@ -8,9 +8,9 @@ from aspenfs import errors
 from aspenfs.cli import bucket_login
 from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
 from aspenfs.cli.mount_advice import boot_advice
+from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import credentials
 from aspenfs.cluster.peers import settings as peer_settings
-from aspenfs.console.client import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter

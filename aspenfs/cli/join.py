@@ -17,12 +17,12 @@ from aspenfs.cli import mount
 from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
 from aspenfs.cli.bucket_login import log_in_after_join
 from aspenfs.cli.mount_advice import boot_advice, mount_line
+from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import contacts, tickets
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.join import JoinResult
 from aspenfs.cluster.peers.join import join as ask_to_join
 from aspenfs.cluster.peers.tickets import JoinTicket
-from aspenfs.console.client import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter

@@ -26,7 +26,7 @@ class MemberName(click.ParamType[str]):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
-        from aspenfs.console.client import ControlClient
+        from aspenfs.client.connection import ControlClient
         from aspenfs.errors import AspenError
         from aspenfs.host.paths import state_directory
 

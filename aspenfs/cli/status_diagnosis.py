@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs.cli.mount_advice import mount_line
+from aspenfs.client.connection import is_listening
 from aspenfs.cluster.members.overview import ClusterProblem
-from aspenfs.console.client import is_listening
 from aspenfs.daemon import last_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts

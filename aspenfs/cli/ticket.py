@@ -5,9 +5,9 @@ import time
 
 import click
 
+from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import addresses
 from aspenfs.console.amounts import Duration
-from aspenfs.console.client import ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,

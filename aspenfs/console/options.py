@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure, failures
 from aspenfs.host.paths import (
     STATE_DIR_VARIABLE,

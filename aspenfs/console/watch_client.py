@@ -4,7 +4,7 @@
 
 import click
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
 

@@ -12,7 +12,7 @@ import statistics
 import time
 from pathlib import Path
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import report
 from tools.harness.fixtures import scratch

@@ -18,7 +18,7 @@ from pathlib import Path
 from socket import AF_UNIX, socket
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.limits import READ_LEASE_MS, TICK_MS
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for

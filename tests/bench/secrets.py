@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import interleaved, new_samples, report
 

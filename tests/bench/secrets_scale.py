@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.mount.mounting import wait_for
 from tools.harness.figures import cpu_s, report
 from tools.harness.fixtures import connect, new_mount

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from typing import Any, BinaryIO
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.control import protocol
 from aspenfs.limits import CONTROL_REQUESTS_MAX, MIB
 from tests.mount.clusters import Cluster

@@ -17,8 +17,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.cli import backup, git_remote, install_system, mount, remount, status, status_diagnosis
 from aspenfs.cli.bootstrap import refuse_existing_node
-from aspenfs.console import client
-from aspenfs.console.client import ControlClient
+from aspenfs.client import connection
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure
 from aspenfs.daemon import readiness
 from aspenfs.features.forge.cli import remotes
@@ -88,10 +88,10 @@ def test_status_suggests_sudo_if_only_root_has_a_state(
 
 
 def test_other_commands_suggest_sudo_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    replace_os(monkeypatch, client, geteuid=lambda: STRANGER)
+    replace_os(monkeypatch, connection, geteuid=lambda: STRANGER)
     monkeypatch.setattr(paths, "ROOT_STATE_DIR", tmp_path)
     with pytest.raises(errors.Unreachable, match="with sudo"):
-        client.ControlClient(str(tmp_path / "own/ctl.sock")).call("status")
+        ControlClient(str(tmp_path / "own/ctl.sock")).call("status")
 
 
 def test_status_suggests_the_mountpoint_of_the_killed_daemon(

@@ -12,7 +12,7 @@ from click.testing import _NamedTextIOWrapper
 
 from aspenfs import errors
 from aspenfs.cli import backup, bootstrap, bucket_login, check, chunks, join, member
-from aspenfs.console.client import KeyEvent
+from aspenfs.client.connection import KeyEvent
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.kv.cli import lock, watch
 from aspenfs.host import identity

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.features.kv.cli import claims
 from aspenfs.features.topics.cli import messages
 
@@ -31,7 +31,7 @@ def test_a_watch_resumes_after_its_last_item(
     client, requests = ControlClient(str(tmp_path / "none")), list[Any]()
     monkeypatch.setattr(client, "_exchange", exchange)
     monkeypatch.setattr(client, "_reconnect", Mock())
-    monkeypatch.setattr("aspenfs.console.client._PAUSE_SECONDS_MAX", 0)
+    monkeypatch.setattr("aspenfs.client.connection._PAUSE_SECONDS_MAX", 0)
     assert len(list(islice(follow(client), 2))) == 2
     assert requests[1] == requests[0] | resumed
 

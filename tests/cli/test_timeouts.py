@@ -11,7 +11,7 @@ import pytest
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.control import notices, protocol
 from aspenfs.control.command import Call
 from aspenfs.features.kv.cli import claims
@@ -19,7 +19,7 @@ from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
 from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.console.test_client import HELLO, failed, scripted
+from tests.client.test_connection import HELLO, failed, scripted
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 
 QUIET = {"start": b"quiet/", "end": b"quiet0"}
@@ -132,7 +132,9 @@ def test_a_holder_renews_its_lease_on_the_connection_of_its_watch(path: Path) ->
 
 def test_a_holder_at_the_bound_of_connections_asks_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses = list[float]()
-    monkeypatch.setattr("aspenfs.console.client.time", SimpleNamespace(sleep=pauses.append, monotonic=float))
+    monkeypatch.setattr(
+        "aspenfs.client.connection.time", SimpleNamespace(sleep=pauses.append, monotonic=float)
+    )
     client = ControlClient("")
     monkeypatch.setattr(client, "call", Mock(side_effect=[*[errors.Overloaded()] * 20, KeyError]))
     with pytest.raises(KeyError):

@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from typing import Any, Final, NamedTuple, NoReturn
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.kv.types import prefix_end
 from aspenfs.sim.consistency.history import CallHistory, HistoryCall
 

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.mount.chaos import Broken
 from tests.mount.chaos_faults import Nemesis
 from tests.mount.clusters import Cluster, Node

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from tests.mount.forking import forked

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import EXIT_UNREACHABLE
 from tests.mount.copying import copy_file_range
 from tests.mount.load_model import Model, Operation, Seen, pattern

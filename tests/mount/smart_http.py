@@ -9,7 +9,7 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.features.forge.gits import run
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port

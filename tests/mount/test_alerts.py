@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 from typing import Final
 
 from aspenfs.cli.install_system import SYSTEM_FILES
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.status.metric_help import HELP
 from aspenfs.daemon.status.metrics import SUCCESSORS
 from tests.mount.mounting import ROOT, Mount, wait_for

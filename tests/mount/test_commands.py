@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.cli.calling import REFUSED, USAGE, Aspen
 from tests.mount.mounting import BIN, Mount
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pytest
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.browser import ENTER, TAB, Browser, chromium
 from tests.features.forge.gits import commit, git, make, run
 from tests.features.secrets.issuer import Issuer

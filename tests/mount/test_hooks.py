@@ -16,8 +16,8 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import ca, tickets
-from aspenfs.console.client import ControlClient
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX

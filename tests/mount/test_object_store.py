@@ -12,7 +12,7 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.bucket.port import Bucket
 from aspenfs.cli.chunks import follow_move
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.limits import MIB

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from tests.mount import forking
 from tests.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in, wait_for

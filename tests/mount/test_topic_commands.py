@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.mount.commanding import expect
 from tests.mount.forking import forked
 from tests.mount.mounting import BIN, Mount, alive, wait_for

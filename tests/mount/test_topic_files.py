@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.fuse.streaming_files import WAITING_READS_MAX
 from aspenfs.limits import MIB
 from tests.mount.mounting import Mount, wait_for

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.fuse import mounts
 from tests.features.forge.gits import commit, git, make

@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount
 from tests.mount.networks import Network, free_port

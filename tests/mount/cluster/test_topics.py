@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 

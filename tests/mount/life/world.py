@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from tests.mount.chaos_faults import SmallDisk
 from tests.mount.clients import ClientHost, add_client, make_export
 from tests.mount.clusters import Cluster, Node

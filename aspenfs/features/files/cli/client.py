@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.console.client import ControlClient, ControlResponse
+from aspenfs.client.connection import ControlClient, ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
 from aspenfs.text import json_bytes

@@ -12,7 +12,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from aspenfs import errors
-from aspenfs.console.client import ControlResponse
+from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
 from aspenfs.limits import MIB

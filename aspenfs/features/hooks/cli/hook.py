@@ -7,8 +7,8 @@ from typing import IO, Any, Final
 import click
 
 from aspenfs import errors
+from aspenfs.client.connection import ControlResponse
 from aspenfs.console.amounts import plain_duration
-from aspenfs.console.client import ControlResponse
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, failures, local_time, print_json
 from aspenfs.console.table import aligned, print_table

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.console.client import TRANSIENT, ControlClient, KeyRecord
+from aspenfs.client.connection import TRANSIENT, ControlClient, KeyRecord
 from aspenfs.console.options import GlobalOptions
 from aspenfs.kv.types import prefix_end
 

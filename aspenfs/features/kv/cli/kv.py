@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import click
 
-from aspenfs.console.client import ControlClient, KeyRecord
+from aspenfs.client.connection import ControlClient, KeyRecord
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,

@@ -5,8 +5,8 @@ import time
 
 import click
 
+from aspenfs.client.connection import TRANSIENT, ControlClient
 from aspenfs.console.amounts import Duration
-from aspenfs.console.client import TRANSIENT, ControlClient
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import failures, flush, print_bytes, print_json
 from aspenfs.errors import AlreadyExists, LeaseNotFound, Unreachable

@@ -7,8 +7,8 @@ from typing import Final
 
 import click
 
+from aspenfs.client.connection import KeyRecord
 from aspenfs.console.amounts import TIME
-from aspenfs.console.client import KeyRecord
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
 from aspenfs.console.watch_client import require_leader_option, watching_client

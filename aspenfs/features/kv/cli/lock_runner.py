@@ -21,7 +21,7 @@ from typing import Final, NoReturn
 import click
 
 from aspenfs import errors
-from aspenfs.console.client import KeyRecord
+from aspenfs.client.connection import KeyRecord
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.kv.cli.claims import LockClaim, now_s
 from aspenfs.host import descendants

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from aspenfs.console.client import ControlResponse, KeyRecord, record
+from aspenfs.client.connection import ControlResponse, KeyRecord, record
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_COMPARE_FAILED,

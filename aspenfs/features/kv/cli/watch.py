@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from aspenfs.console.client import KeyEvent
+from aspenfs.client.connection import KeyEvent
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
 from aspenfs.console.watch_client import require_leader_option, watching_client

@@ -6,7 +6,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import COMPLETIONS_MAX, completion_client
 from aspenfs.console.output import escape_bytes
 from aspenfs.errors import AspenError, NotFound

@@ -8,8 +8,8 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
+from aspenfs.client.connection import ControlClient, ControlResponse
 from aspenfs.console import output
-from aspenfs.console.client import ControlClient, ControlResponse
 from aspenfs.features.topics.core import model
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.text import json_bytes

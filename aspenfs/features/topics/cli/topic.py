@@ -10,9 +10,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from aspenfs.client.connection import ControlResponse
 from aspenfs.console import output
 from aspenfs.console.amounts import TIME, exact_size, exact_time
-from aspenfs.console.client import ControlResponse
 from aspenfs.console.options import json_option
 from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.console.table import aligned, print_table

@@ -15,8 +15,8 @@ from contextlib import ExitStack, closing, suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.client.connection import ControlClient
 from aspenfs.console import output
-from aspenfs.console.client import ControlClient
 from aspenfs.features.topics.cli.messages import PASSING, Received, TopicClient, note
 from aspenfs.features.topics.cli.supervisor import CommandSupervisor
 from aspenfs.features.topics.core import model

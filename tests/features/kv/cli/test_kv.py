@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import escape_bytes, from_json_bytes
 from aspenfs.control import protocol
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient
+from aspenfs.client.connection import ControlClient
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.kv.rows import check_path

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.console.client import ControlClient, KeyEvent
+from aspenfs.client.connection import ControlClient, KeyEvent
 from aspenfs.control import protocol
 from aspenfs.features.kv.cli import claims
 from tests.cli.calling import REFUSED, UNREACHABLE, Aspen
@@ -143,6 +143,6 @@ def test_a_socket_that_is_forbidden_or_not_read_is_named(
 ) -> None:
     connection = Mock()
     getattr(connection, call).side_effect = error
-    monkeypatch.setattr("aspenfs.console.client.socket", Mock(socket=lambda *_: connection))
+    monkeypatch.setattr("aspenfs.client.connection.socket", Mock(socket=lambda *_: connection))
     assert text in Aspen(path.parent)("kv get a", code)
     connection.close.assert_called()
