@@ -24,6 +24,7 @@ MODULES: Final = (
     "aspenfs.features.topics.feature",
     "aspenfs.features.status.feature",
     "aspenfs.features.hooks.feature",
+    "aspenfs.features.etcd.feature",
 )
 
 

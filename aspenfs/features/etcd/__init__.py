@@ -1,0 +1,1 @@
+"""etcd's v3 API for the keys of kv/ (docs/etcd.md)."""

@@ -1,0 +1,1 @@
+"""The messages of etcd's API, and their JSON form."""
