@@ -12,6 +12,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.sabotage import SABOTAGES, search
 from aspenfs.sim.scheduler import SECOND
 from tests.sim.scenario import Scenario
+from tests.sizes import long_only
 
 pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
@@ -56,6 +57,7 @@ BEHIND = [
 FIRST_SEED_BEHIND = {"commit-by-counting": 8, "count-learners": 5, "count-removed": 3, "no-dedup": 4}
 
 
+@long_only
 @pytest.mark.parametrize(("name", "ignored"), BEHIND, ids=[name for name, _ in BEHIND])
 def test_its_consequences_are_caught_too(name: str, ignored: set[str]) -> None:
     found = search(SABOTAGES[name], frozenset(ignored), FIRST_SEED_BEHIND.get(name, 1))

@@ -16,7 +16,7 @@ from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import SimPlan, describe, plan, run, shrink
 from aspenfs.sim.workloads.key_value import KvMix
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -75,6 +75,7 @@ def test_fault_that_is_left_out_does_not_happen_and_moves_no_other() -> None:
     assert less.faults[:2] == whole.faults[:2]
 
 
+@long_only
 def test_failure_shrinks_to_few_faults() -> None:
     sabotage = SABOTAGES["lease-through-transfer"]
     with sabotage.applied():

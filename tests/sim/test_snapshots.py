@@ -7,7 +7,7 @@ import pytest
 from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
-from tests.sizes import sized
+from tests.sizes import long_only
 
 FAULTS = FaultMix(("crash_in_deletion",) * 2 + ("add", "partition"), 700 * MS, voters_min=2)
 FIRST_SEED = 7  # earlier seeds miss a figure; a stale number only costs time
@@ -25,10 +25,8 @@ def test_snapshots_stay_whole_through_crashes_in_deletions_transfers_and_joins()
     assert not missing
 
 
+@long_only
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_all_promises_are_kept(seed: int) -> None:
     result = run(plan(seed, 10_000, snapshots=True))
     assert not result.failed, f"{result.message}\ntools/stress simulate --snapshots --seed {seed} --shrink"
-
-
-test_all_promises_are_kept.__test__ = bool(sized(0, long=1))

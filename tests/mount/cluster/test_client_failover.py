@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -24,7 +24,7 @@ from tests.mount.life import losses, residents
 from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
 from tests.mount.mounting import sleeps_in, wait_for
 from tests.mount.networks import usable_network
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
@@ -34,11 +34,6 @@ TREES: Final = ("files", "kv")
 BUSY: Final = [f"{who} in {tree}" for who in ("appender", "rewriter", "renamer", "reader") for tree in TREES]
 WAITING: Final = "request_wait_answer"  # where the kernel has a caller wait for the daemon
 _numbers: Final = itertools.count(1)
-
-
-def long(test: Any) -> Any:
-    test.__test__ = IS_LONG
-    return test
 
 
 class Scene:
@@ -245,7 +240,7 @@ def test_a_client_goes_on_and_loses_what_the_table_says(scene: Scene, fault: Cal
     check_table(scene, fault, FAULTS[fault])
 
 
-@long
+@long_only
 def test_a_client_waits_for_the_restart_of_the_only_member() -> None:
     with Cluster(1, network=usable_network(4)) as cluster, contextlib.ExitStack() as stack:
         check_table(Scene(cluster.start(), stack).attach(), Scene.restart, RESTART)
@@ -254,7 +249,7 @@ def test_a_client_waits_for_the_restart_of_the_only_member() -> None:
 # --- no loss is silent ---
 
 
-@long
+@long_only
 def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)")
     scene.pause()
@@ -264,7 +259,7 @@ def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene)
     assert "unsynced changes of 1 files, locks of 1" in scene.host.aspen("status", check=False).decode()
 
 
-@long
+@long_only
 @pytest.mark.parametrize("is_client", [True, False], ids=["client", "member"])
 def test_a_read_that_waits_for_a_successor_shows_all_that_the_last_holder_of_the_lock_wrote(
     scene: Scene, is_client: bool
@@ -283,7 +278,7 @@ def test_a_read_that_waits_for_a_successor_shows_all_that_the_last_holder_of_the
     assert [caller.result() for caller in callers] == ["older", "older"]
 
 
-@long
+@long_only
 def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = open('a', O_RDWR)")
     scene.pause()
@@ -297,7 +292,7 @@ def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -
     assert caller("fsync(g)", "fsync(f)", "fsync(g)") == "EIO EIO ok"
 
 
-@long
+@long_only
 def test_a_client_that_returns_to_a_member_does_not_trust_its_old_session(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = new('b')")
     with losses.reconnecting(scene.host):
@@ -310,7 +305,7 @@ def test_a_client_that_returns_to_a_member_does_not_trust_its_old_session(scene:
     assert caller("put(f)", "fsync(g)") == "EIO EIO"
 
 
-@long
+@long_only
 @pytest.mark.parametrize("change", ["put(f, b'one')", "ftruncate(f, 1)"], ids=["write", "truncate"])
 @pytest.mark.parametrize("tree", TREES)
 @pytest.mark.parametrize("is_alone", [False, True], ids=["with_client", "alone"])
@@ -332,7 +327,7 @@ def test_a_repeated_change_does_not_land_again_when_its_first_member_returns(
     assert scene.other.sh(f"cat {tree}/a") == "two"
 
 
-@long
+@long_only
 @pytest.mark.parametrize("is_contended", [False, True], ids=["alone", "contended"])
 def test_buffered_writes_do_not_land_when_a_stopped_member_goes_on(scene: Scene, is_contended: bool) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')")
@@ -352,7 +347,7 @@ def test_buffered_writes_do_not_land_when_a_stopped_member_goes_on(scene: Scene,
     assert scene.other.sh("cat files/a") == "two" * 300
 
 
-@long
+@long_only
 def test_a_client_that_is_stopped_loses_its_locks_and_its_later_writes_never_land(scene: Scene) -> None:
     callers = [scene.caller(scene.host, tree).prepare("f = new('a')", "flock(f, LOCK_EX)") for tree in TREES]
     scene.host.pause()
@@ -368,7 +363,7 @@ def test_a_client_that_is_stopped_loses_its_locks_and_its_later_writes_never_lan
 # --- no member ---
 
 
-@long
+@long_only
 def test_a_short_break_of_the_network_costs_no_lock_and_no_write(scene: Scene) -> None:
     host = scene.host
     caller = scene.caller(host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)", "put(f)", "get(f)")
@@ -381,7 +376,7 @@ def test_a_short_break_of_the_network_costs_no_lock_and_no_write(scene: Scene) -
     assert scene.is_locked("files/a")
 
 
-@long
+@long_only
 def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scene: Scene) -> None:
     host, second = scene.host, ClientHost(5, scene.cluster.network)
     with contextlib.closing(second):
@@ -423,7 +418,7 @@ def test_unmounting_a_client_frees_its_session(scene: Scene) -> None:
     assert wait_for(lambda: scene.name not in names(), WAIT_S)
 
 
-@long
+@long_only
 def test_a_file_without_write_permission_stays_open_for_its_owner(unattached: Scene) -> None:
     unattached.other.sh("install -d -o 1000 -g 1000 files/own")
     scene = unattached.attach("files/own")
@@ -433,7 +428,7 @@ def test_a_file_without_write_permission_stays_open_for_its_owner(unattached: Sc
     assert caller("put(f)", "fsync(f)") == "ok ok"
 
 
-@long
+@long_only
 def test_a_new_line_lets_a_revoked_client_in_again_on_the_same_mount(scene: Scene) -> None:
     host = scene.host
     caller = scene.caller(host, "files").prepare("f = new('a')", "g = new('b')", "flock(g, LOCK_EX)")
@@ -445,7 +440,7 @@ def test_a_new_line_lets_a_revoked_client_in_again_on_the_same_mount(scene: Scen
     assert caller("get(f)", "put(f)", "fsync(f)", "put(g)") == "old ok ok EIO"
 
 
-@long
+@long_only
 def test_a_client_learns_and_saves_a_new_ca_and_new_members(own_cluster: Cluster) -> None:
     first, second, third = own_cluster
     first.init()
@@ -470,7 +465,7 @@ def test_a_client_learns_and_saves_a_new_ca_and_new_members(own_cluster: Cluster
         assert host.start().sh("echo saved > files/a; cat files/a") == "saved\n"
 
 
-@long
+@long_only
 def test_a_client_that_logs_in_outlasts_its_tokens_restarts_and_its_member(unattached: Scene) -> None:
     scene = unattached
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.mount import forking, releases
 from tests.mount.life.run import EPISODES, NEED_CLIENTS, Life
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 SEED = 4
 SLOW = {"trickle", "idle", "rotate", "fill", "handover", "crash"}  # each takes up to a minute by itself
@@ -20,6 +20,7 @@ def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
     assert report.findings == []
 
 
+@long_only
 @pytest.mark.timeout(900)
 def test_clients_go_through_their_faults_without_a_finding() -> None:
     chosen = {"burst", "lockfile", "rotation", *NEED_CLIENTS}
@@ -28,9 +29,7 @@ def test_clients_go_through_their_faults_without_a_finding() -> None:
     assert report.findings == []
 
 
-test_clients_go_through_their_faults_without_a_finding.__test__ = bool(sized(0, long=1))
-
-
+@long_only
 def test_it_finds_that_release_0_2_0_drops_accepted_writes_under_a_quota_and_goes_on() -> None:
     with closing(releases.SECOND()) as release, forking.serving(release.path):
         report = Life(SEED, nodes=2, mode="wsync", release=release).run({"quota", "check"}, rounds=1)
