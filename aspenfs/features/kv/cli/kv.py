@@ -65,6 +65,7 @@ COMMANDS = {
     "txn": ("aspenfs.features.kv.cli.txn", "txn", "Several compares and changes as one, from a small text."),
     "watch": ("aspenfs.features.kv.cli.watch", "watch", "Print changes as they happen."),
     "lease": ("aspenfs.features.kv.cli.lease", "lease", "Keys that go away by themselves."),
+    "import": ("aspenfs.features.kv.cli.etcd_import.command", "import_", "Copy the keys of a running etcd."),
 }
 
 

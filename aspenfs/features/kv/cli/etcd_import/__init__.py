@@ -1,0 +1,1 @@
+"""Copies the keys of a running etcd: `aspen kv import`."""

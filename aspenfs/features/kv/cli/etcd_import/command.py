@@ -1,0 +1,255 @@
+"""`aspen kv import`: reads an etcd at one revision into a temporary file, and writes what is missing here.
+
+Reading comes first so that a compaction in etcd, or a broken connection, cannot leave keys of two revisions.
+"""
+
+import os
+import ssl
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from typing import IO, Any, Final, NamedTuple
+
+import click
+import msgpack
+
+from aspenfs import errors
+from aspenfs.client.connection import ControlClient, KeyRecord
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_REFUSED, Failure, escape_bytes, failures, print_json
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.kv.cli.etcd_import.source import SourceCompacted, SourceEtcd, SourceKey
+from aspenfs.kv.types import prefix_end
+from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.text import json_bytes
+
+READS_MAX: Final = 5  # attempts to read all keys before etcd compacts their revision
+BATCH_BYTES: Final = VALUE_BYTES_MAX // 2  # of keys and values in one transaction, unless it has one key only
+PASSWORD_BYTES_MAX: Final = 4_096
+OUTCOMES: Final = ("imported", "replaced", "unchanged", "skipped", "differs", "failed", "only_here")
+
+
+class _Write(NamedTuple):
+    key: bytes
+    value: bytes
+    mod_revision: int  # of the key that it replaces; 0 for a new key
+
+
+class KeyImport:
+    """One run of the import. `counts` has the keys by outcome, and `notes` names each that was not copied."""
+
+    def __init__(self, client: ControlClient, *, overwrite: bool, leased: str | None, dry_run: bool) -> None:
+        self._client, self._overwrite, self._leased, self._dry_run = client, overwrite, leased, dry_run
+        self._batch: list[_Write] = []
+        self._batch_bytes = 0
+        self.counts: Counter[str] = Counter()
+        self.notes: list[tuple[bytes, str, str]] = []
+
+    def run(self, source: SourceEtcd, prefix: bytes, reporter: ProgressReporter) -> int:
+        """Copies the keys with a prefix, and returns etcd's revision of them."""
+        with tempfile.TemporaryFile() as spool:
+            revision, total = _read(source, prefix, spool, reporter)
+            spool.seek(0)
+            start, done = prefix, 0
+            for page in msgpack.Unpacker(spool):
+                keys = [SourceKey(*fields) for fields in page]
+                end = keys[-1].key + b"\0"
+                self._copy(keys, start, end)
+                start, done = end, done + len(keys)
+                reporter.say(f"copying {total:,} keys of revision {revision}", done, total, f"({done:,})")
+        self._copy([], start, prefix_end(prefix))
+        return revision
+
+    def _copy(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
+        """Copies `keys`, which are all that etcd has in [start, end)."""
+        wanted, here = {one.key: one for one in keys}, dict[bytes, tuple[int, bool]]()
+        for record in self._records(start, end):
+            if one := wanted.get(record.key):
+                here[record.key] = record.mod_revision, record.value == one.value and not record.lease
+            else:
+                self.counts["only_here"] += 1
+        for key, value, lease in keys:
+            mod_revision, is_equal = here.get(key, (0, False))
+            if is_equal:
+                self.counts["unchanged"] += 1
+            elif lease and self._leased == "skip":
+                self._note(key, "skipped", "it has a lease")
+            elif len(key) > KEY_BYTES_MAX:
+                self._note(key, "failed", f"the key has {len(key)} bytes; the most is {KEY_BYTES_MAX}")
+            elif len(value) > VALUE_BYTES_MAX:
+                self._note(key, "failed", f"the value has {len(value)} bytes; the most is {VALUE_BYTES_MAX}")
+            elif lease and not self._leased:
+                self._note(key, "failed", "it has a lease; choose --leased skip or --leased permanent")
+            elif mod_revision and not self._overwrite:
+                self._note(key, "differs", "it has another value or a lease here; --overwrite replaces it")
+            else:
+                self._add(_Write(key, value, mod_revision))
+        self._flush()
+
+    def _records(self, start: bytes, end: bytes) -> Iterator[KeyRecord]:
+        """Yields the local keys in [start, end), whose bounds may be longer than any local key."""
+        start, end = (
+            key[:KEY_BYTES_MAX] + b"\0" if len(key) > KEY_BYTES_MAX else key for key in (start, end)
+        )
+        if not end or start < end:
+            yield from self._client.range(start, end)
+
+    def _add(self, write: _Write) -> None:
+        size = 2 * len(write.key) + len(write.value)  # the compare has the key too
+        if len(self._batch) == TXN_OPS_MAX or self._batch_bytes + size > BATCH_BYTES:
+            self._flush()
+        self._batch.append(write)
+        self._batch_bytes += size
+
+    def _flush(self) -> None:
+        if self._batch:
+            self._write(self._batch)
+        self._batch, self._batch_bytes = [], 0
+
+    def _write(self, batch: list[_Write]) -> None:
+        """Writes keys unless they have changed since they were read. If that fails, it tries each alone."""
+        compares: list[dict[str, Any]] = [
+            {"target": "mod", "operator": "=", "key": key, "operand": revision}
+            if revision
+            else {"target": "absent", "key": key}
+            for key, _, revision in batch
+        ]
+        puts = [{"op": "put", "key": key, "value": value} for key, value, _ in batch]
+        try:
+            if self._dry_run or self._client.txn(compares, puts).result["succeeded"]:
+                self.counts.update("replaced" if write.mod_revision else "imported" for write in batch)
+                return
+            outcome, reason = "differs", "it was changed here during the import"
+        except errors.AccessDenied as error:
+            outcome, reason = "failed", str(error)
+        if len(batch) == 1:
+            self._note(batch[0].key, outcome, reason)
+        else:
+            for write in batch:
+                self._write([write])
+
+    def _note(self, key: bytes, outcome: str, reason: str) -> None:
+        self.counts[outcome] += 1
+        self.notes.append((key, outcome, reason))
+
+
+def _read(source: SourceEtcd, prefix: bytes, spool: IO[bytes], reporter: ProgressReporter) -> tuple[int, int]:
+    """Writes the pages of one revision to `spool`. Returns that revision and the number of keys."""
+    for _ in range(READS_MAX):
+        spool.seek(0)
+        spool.truncate()
+        revision = count = 0
+        try:
+            for revision, keys, remaining in source.pages(prefix):
+                if keys:
+                    spool.write(msgpack.packb(keys))
+                count += len(keys)
+                reporter.say(f"reading revision {revision}", count, count + remaining, f"({count:,} keys)")
+            return revision, count
+        except SourceCompacted:
+            reporter.say(f"etcd has compacted revision {revision}; starting again")
+    raise Failure(
+        f"{source.address} compacted {READS_MAX} revisions while they were read; nothing was written",
+        advice="let etcd keep more history, or import one --prefix at a time",
+        name="Compacted",
+    )
+
+
+def _tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext | None:
+    if key and not cert:
+        raise click.UsageError("--key needs --cert.")
+    if not (ca or cert):
+        return None
+    try:
+        context = ssl.create_default_context(cafile=ca)
+        if cert:
+            context.load_cert_chain(cert, key)
+    except ssl.SSLError as error:
+        raise Failure(f"--ca, --cert or --key is not the PEM file that it should be: {error}") from None
+    return context
+
+
+def _login(user: str | None, file: str | None) -> tuple[str, str] | None:
+    if user is None:
+        if file is not None:
+            raise click.UsageError("--password-file needs --user.")
+        return None
+    if ":" in user:
+        raise click.UsageError("--user takes a name only: every user of this host can read a command line.")
+    if file is not None:
+        with click.open_file(file, "rb") as source:
+            return user, source.read(PASSWORD_BYTES_MAX).decode("utf-8-sig", "replace").rstrip("\r\n")
+    return user, os.environ.get("ETCDCTL_PASSWORD") or click.prompt("password", hide_input=True, err=True)
+
+
+_FILE: Final = click.Path(exists=True, dir_okay=False)
+
+
+@click.command(
+    "import",
+    epilog="""\b
+Examples:
+  aspen kv import http://127.0.0.1:2379 --dry-run
+  aspen kv import https://etcd.example.com:2379 --ca ca.pem --user root --prefix /app/
+""",
+)
+@click.argument("address")
+@click.option("--prefix", default="", metavar="PREFIX", help="Only the keys that begin with PREFIX.")
+@click.option("--overwrite", is_flag=True, help="Replace keys that differ here.")
+@click.option(
+    "--leased",
+    type=click.Choice(["skip", "permanent"]),
+    help="Keys with a lease: leave them out, or copy them without it. Default: they count as failed.",
+)
+@click.option("--user", metavar="NAME", help="Log in to etcd as this user.")
+@click.option(
+    "--password-file",
+    metavar="FILE",
+    help="With the password; - for standard input. Default: $ETCDCTL_PASSWORD, or it is asked for.",
+)
+@click.option("--ca", type=_FILE, help="Certificates (PEM) that vouch for ADDRESS. Default: this host's.")
+@click.option("--cert", type=_FILE, help="A client certificate (PEM).")
+@click.option("--key", type=_FILE, help="Its private key, unless --cert has it too.")
+@click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")
+@json_option
+@click.pass_obj
+def import_(
+    settings: GlobalOptions,
+    address: str,
+    prefix: str,
+    overwrite: bool,
+    leased: str | None,
+    user: str | None,
+    password_file: str | None,
+    ca: str | None,
+    cert: str | None,
+    key: str | None,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    """Copy the keys of the etcd at ADDRESS, as they are at one revision.
+
+    Nothing is changed there, and nothing is deleted here. It can be interrupted and repeated: keys that are
+    equal are not written again. Each key that is not copied is named. Exit code 1 if one differs or failed.
+    """
+    with failures(), settings.client() as client:
+        client.get(b"\0")  # a node that does not answer is reported before the long read
+        run = KeyImport(client, overwrite=overwrite, leased=leased, dry_run=dry_run)
+        source = SourceEtcd(address, _tls(ca, cert, key), _login(user, password_file))
+        with closing(source), ProgressReporter(quiet=as_json) as reporter:
+            revision = run.run(source, os.fsencode(prefix), reporter)
+    counts = {outcome: run.counts[outcome] for outcome in OUTCOMES}
+    if as_json:
+        notes = [json_bytes("key", name) | {"outcome": kind, "reason": why} for name, kind, why in run.notes]
+        print_json({"dry_run": dry_run, "source_revision": revision, **counts, "notes": notes})
+    else:
+        for name, outcome, reason in run.notes:
+            click.echo(f"{outcome:<8} {escape_bytes(name)}: {reason}")
+        told = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in counts.items() if count)
+        click.echo(f"revision {revision}: {told or 'no keys'}")
+        if dry_run:
+            click.echo("nothing was written: --dry-run")
+    if counts["differs"] or counts["failed"]:
+        sys.exit(EXIT_REFUSED)

@@ -1,0 +1,161 @@
+"""A read-only client for the etcd from which `aspen kv import` copies. It uses etcd's JSON gateway."""
+
+import base64
+import json
+import ssl
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+import click
+import urllib3
+
+from aspenfs import errors
+from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.kv.types import prefix_end
+from aspenfs.limits import MIB
+
+PAGE_KEYS_FIRST: Final = 16  # etcd bounds a page only by its keys, so pages grow once their values are known
+PAGE_KEYS_MAX: Final = 4_096  # etcd counts the rest of the range for each page, so small pages are slow
+PAGE_BYTES: Final = 4 * MIB  # of keys and values that a page aims at
+ANSWER_BYTES_MAX: Final = 64 * MIB  # a larger answer is dropped, and requested again with fewer keys
+_TIMEOUT: Final = urllib3.Timeout(connect=10, read=60)
+_RETRIES: Final = urllib3.Retry(
+    4, other=0, backoff_factor=0.3, status_forcelist=(429, 503), allowed_methods=None, raise_on_status=False
+)
+_LOOPBACK: Final = ("localhost", "127.0.0.1", "[::1]")
+_ADVICE: Final = {
+    "user name is empty": "give --user",
+    "permission denied": "give a --prefix that the user may read",
+    "authentication is not enabled": "leave out --user",
+    "CommonName": "etcd's gateway takes a certificate without a common name only; give such a one and --user",
+    "Not Found": "it needs etcd 3.4 or later, with enable-grpc-gateway",
+}
+
+
+class SourceCompacted(Exception):
+    """The revision that was being read is no longer in etcd's history."""
+
+
+class SourceKey(NamedTuple):
+    key: bytes
+    value: bytes
+    lease: int
+
+
+class Page(NamedTuple):
+    revision: int
+    keys: list[SourceKey]
+    remaining: int  # keys of the range that follow this page
+
+
+class SourceEtcd:
+    """A client of one member. `address` is a URL, and `login` a user's name and password.
+
+    Requests raise Failure if etcd is unreachable or refuses them.
+    """
+
+    def __init__(self, address: str, tls: ssl.SSLContext | None, login: tuple[str, str] | None) -> None:
+        try:
+            url = urllib3.util.parse_url(address.strip())
+        except ValueError:
+            url = urllib3.util.Url()
+        if url.scheme not in ("http", "https") or not url.host or url.auth or url.request_uri != "/":
+            raise click.UsageError("Give one address like https://etcd.example.com:2379, without a user.")
+        host, port = url.host.strip("[]"), url.port or 2379
+        self._pool: urllib3.HTTPConnectionPool
+        if url.scheme == "https":
+            context = tls or ssl.create_default_context()
+            self._pool = urllib3.HTTPSConnectionPool(host, port, ssl_context=context)
+        elif tls is not None:
+            raise click.UsageError("--ca and --cert need an address with https://.")
+        else:
+            if login and url.host not in _LOOPBACK:
+                click.echo(f"aspen: {url.host} is asked by http: the network sees the password", err=True)
+            self._pool = urllib3.HTTPConnectionPool(host, port)
+        self._login, self._token = login, ""
+        self.address = f"{url.scheme}://{url.host}:{port}"
+
+    def close(self) -> None:
+        self._pool.close()
+
+    def pages(self, prefix: bytes) -> Iterator[Page]:
+        """Yields at least one page: the keys with a prefix in order, all at the revision of the first page.
+
+        Raises SourceCompacted if etcd discards that revision before the last page.
+        """
+        start, end, revision, limit = prefix or b"\0", prefix_end(prefix) or b"\0", 0, PAGE_KEYS_FIRST
+        while True:
+            try:
+                answer = self._range(key=_text(start), range_end=_text(end), limit=limit, revision=revision)
+                revision = revision or int(answer["header"]["revision"])  # later headers have the newest
+                keys = [
+                    SourceKey(_bytes(one["key"]), _bytes(one.get("value", "")), int(one.get("lease", 0)))
+                    for one in answer.get("kvs", ())
+                ]
+                remaining = int(answer.get("count", 0)) - len(keys)
+                if (keys and keys[0].key < start) or (answer.get("more") and not keys):
+                    raise ValueError("the listing does not advance")
+            except errors.TooLarge:
+                if limit == 1:
+                    raise
+                limit = max(1, limit // 8)
+                continue
+            except (KeyError, TypeError, ValueError):
+                raise Failure(f"{self.address} does not answer like etcd") from None
+            yield Page(revision, keys, remaining)
+            if not answer.get("more"):
+                return
+            start, size = keys[-1].key + b"\0", sum(len(one.key) + len(one.value) for one in keys)
+            limit = max(1, min(4 * limit, PAGE_KEYS_MAX, limit * PAGE_BYTES // size))
+
+    def _range(self, **request: Any) -> Any:
+        if self._token or not self._login:
+            try:
+                return self._post("kv/range", request)
+            except errors.AccessDenied:  # the token has expired
+                self._token = ""
+        if self._login:
+            name, password = self._login
+            self._token = self._post("auth/authenticate", {"name": name, "password": password})["token"]
+        return self._post("kv/range", request)
+
+    def _post(self, path: str, request: Any) -> Any:
+        try:
+            answer = self._pool.urlopen(
+                "POST",
+                f"/v3/{path}",
+                json.dumps(request).encode(),
+                {"Content-Type": "application/json"}
+                | ({"Authorization": self._token} if self._token else {}),
+                retries=_RETRIES,
+                timeout=_TIMEOUT,
+                redirect=False,
+                preload_content=False,
+            )
+            data = answer.read(ANSWER_BYTES_MAX + 1)
+        except urllib3.exceptions.HTTPError as error:
+            cause = getattr(error, "reason", None) or error
+            raise Failure(f"{self.address}: {cause}", name="Unreachable") from None
+        if len(data) > ANSWER_BYTES_MAX:
+            answer.close()
+            raise errors.TooLarge(f"{self.address} sends more than {ANSWER_BYTES_MAX} bytes for one key")
+        if answer.status == 200:
+            return json.loads(data)
+        try:
+            text = str(json.loads(data)["message"])
+        except (KeyError, TypeError, ValueError):
+            text = f"status {answer.status} {answer.reason}: {data.decode(errors='replace').strip()}"
+        message = f"{self.address}: {escape_bytes(text.encode(errors='replace'), limit=200)}"
+        if "has been compacted" in text:
+            raise SourceCompacted
+        if "invalid auth token" in text or "revision of auth store is old" in text:
+            raise errors.AccessDenied(message)
+        raise Failure(message, advice=next((_ADVICE[words] for words in _ADVICE if words in text), ""))
+
+
+def _text(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _bytes(text: str) -> bytes:
+    return base64.b64decode(text, validate=True)
