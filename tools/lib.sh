@@ -27,6 +27,7 @@ DEBIAN_DEV=(
     "curl           command -v curl"
     "openssh-client command -v ssh-keygen"
     "procps         command -v pgrep"
+    "etcd-client    command -v etcdctl"
     "darcs          command -v darcs"
     "chromium       command -v chromium"
     "chromium-driver command -v chromedriver"

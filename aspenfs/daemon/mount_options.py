@@ -34,7 +34,7 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
 PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
-REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes")
+REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes", "etcd")
 _FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
 HOOKS_FILE = "/etc/aspenfs/hooks.toml"
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
@@ -73,6 +73,7 @@ class MountOptions:
     http: str | None = None  # HOST:PORT of the HTTP address
     http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
     http_key: str | None = None  # and of the certificate's key
+    etcd: str | None = None  # HOST:PORT of a loopback address that serves etcd's API
     unseal: str | None = None  # file with the key material that unseals the secrets at startup
     hooks: str = HOOKS_FILE  # what hooks may do on this host
     upload: Literal["behind", "through"] | None = None  # with an object store; None: the cluster's setting
@@ -443,6 +444,20 @@ def _http(key: str, text: str) -> str:
     return _address("listen", text)
 
 
+def _etcd(key: str, text: str) -> str:
+    from aspenfs.cluster.peers import addresses  # imported late: it loads trio
+
+    if not re.search(r"(^[^:]+|\]):0*[1-9]\d*$", text):
+        raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:2379; not {text!r}")
+    where = addresses.parse(_address("listen", text), listen=True)
+    if not where.is_loopback:
+        raise errors.InvalidArgument(
+            f"option {key}={where}: etcd's API has no TLS and no logins, so it needs a loopback address, "
+            "such as 127.0.0.1:2379"
+        )
+    return str(where)
+
+
 def _check_http(where: str | None, certificate: str | None, key: str | None) -> None:
     """Raises InvalidArgument unless `http`, `http_cert` and `http_key` form a valid combination."""
     if (certificate is None) != (key is None):
@@ -518,6 +533,7 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "http": ("http", _http),
     "http_cert": ("http_cert", _absolute),
     "http_key": ("http_key", _absolute),
+    "etcd": ("etcd", _etcd),
     "unseal": ("unseal", _absolute),
     "hooks": ("hooks", _absolute),
     "upload": ("upload", _choice(("behind", "through"))),

@@ -197,6 +197,7 @@ class Node:
                 filesystem=filesystem,
                 succession=takeover,
                 unseal=options.unseal,
+                etcd=options.etcd,
                 hooks_file=options.hooks,
                 usage=chunks.usage,
                 directory=directory.path,

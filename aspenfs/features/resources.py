@@ -69,6 +69,7 @@ class Resources:
     filesystem: FileSystem | None = None  # the whole mount, for a feature that serves its trees to clients
     succession: Succession | None = None  # None: the mount has no keeper
     unseal: str | None = None  # file with what opens the secrets at the start
+    etcd: str | None = None  # HOST:PORT at which etcd's API is served
     hooks_file: str = ""  # says what hooks may do on this host
     cluster: str = ""  # its name, a slash, and its id in hex
     release: str = ""  # that this node runs

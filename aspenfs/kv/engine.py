@@ -438,11 +438,10 @@ class Engine:
 
     def leases(self) -> list[tuple[int, int, int]]:
         """Returns (id, ttl_ms, remaining_ms) of every lease, ordered by id."""
-        now = self.log_clock.now_ns()
-        return [
-            (lease.lease, lease.ttl_ms, max(0, self._end_ns(lease) - now) // _NS_PER_MS)
-            for lease in leases.all_leases(self.overlay)
-        ]
+        return [(one.lease, one.ttl_ms, self.remaining_ms(one)) for one in leases.all_leases(self.overlay)]
+
+    def remaining_ms(self, lease: Lease) -> int:
+        return max(0, self._end_ns(lease) - self.log_clock.now_ns()) // _NS_PER_MS
 
     def expired_leases(self) -> list[int]:
         """Returns the ids of the leases whose deadline has passed."""

@@ -1,1 +1,1 @@
-"""The messages of etcd's API, and their JSON form."""
+"""The messages of etcd's API, its errors, and the rules for its requests."""

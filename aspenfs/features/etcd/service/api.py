@@ -1,0 +1,197 @@
+"""Joins the services of etcd's API, for gRPC and the gateway alike, and serves the small ones itself: Lease,
+Cluster, Maintenance and Auth.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.etcd.core.messages import pb
+from aspenfs.features.etcd.core.status import EtcdError, StatusCode, no_leader, translate, unimplemented
+from aspenfs.features.etcd.service.daemon_link import DaemonLink
+from aspenfs.features.etcd.service.keys import KeyService
+from aspenfs.features.etcd.service.locks import LockService
+from aspenfs.features.etcd.service.watches import watch
+from aspenfs.limits import LEASE_TTL_MS_MAX, MIB
+
+VERSION: Final = "3.5.0"  # of etcd's API; clients choose paths and features by it
+REQUEST_BYTES_MAX: Final = 2 * MIB  # of a message, as in etcd; the store's own limits are lower
+_TTL_S_MIN: Final = 2  # a shorter lease is granted this long, as by etcd
+
+
+class EtcdApi:
+    """All methods of the API. `url` is the address at which this node serves it."""
+
+    def __init__(self, link: DaemonLink, url: str) -> None:
+        self._link, self._url = link, url
+        keys = KeyService(link)
+        locks = LockService(link, keys)
+        self._handlers: dict[str, Callable[[Any], Any]] = {
+            "Range": keys.range,
+            "Put": keys.put,
+            "DeleteRange": keys.delete_range,
+            "Txn": keys.txn,
+            "Compact": keys.compact,
+            "Watch": partial(watch, link),
+            "LeaseGrant": self._grant,
+            "LeaseRevoke": self._revoke,
+            "LeaseKeepAlive": self._keep_alive,
+            "LeaseTimeToLive": self._time_to_live,
+            "LeaseLeases": self._leases,
+            "MemberList": self._members,
+            "Status": self._status,
+            "Alarm": self._alarms,
+            "Authenticate": self._authenticate,
+            "AuthStatus": self._auth_status,
+            "Lock": locks.lock,
+            "Unlock": locks.unlock,
+            "Campaign": locks.campaign,
+            "Proclaim": locks.proclaim,
+            "Leader": locks.leader,
+            "Observe": locks.observe,
+            "Resign": locks.resign,
+        }
+
+    @property
+    def is_leaderless(self) -> bool:
+        return self._link.is_leaderless
+
+    async def call(self, method: str, request: Any, *, needs_leader: bool) -> Any:
+        """Returns the response of a method that has one. Raises EtcdError."""
+        if needs_leader and self.is_leaderless:
+            raise no_leader()
+        try:
+            return await self._handlers[method](request)
+        except errors.AspenError as error:
+            raise translate(error) from None
+
+    async def stream(
+        self, method: str, request: Any, send: Callable[[Any], Any], *, needs_leader: bool
+    ) -> None:
+        """Awaits `send` for each response of a method that has a stream of them. Raises EtcdError.
+
+        `request` is an async iterator if the method takes a stream.
+        """
+        if needs_leader and self.is_leaderless:
+            raise no_leader()
+        try:
+            async with (
+                asyncio.timeout(None) as leader,
+                aclosing(self._handlers[method](request)) as responses,
+            ):
+
+                def end() -> None:
+                    self._link.on_leaderless.discard(end)
+                    leader.reschedule(0)
+
+                if needs_leader:
+                    self._link.on_leaderless.add(end)
+                try:
+                    async for response in responses:
+                        await send(response)
+                finally:
+                    self._link.on_leaderless.discard(end)
+        except TimeoutError:
+            raise no_leader() from None
+        except errors.AspenError as error:
+            raise translate(error) from None
+
+    async def _header(self) -> Any:
+        return self._link.header((await self._link.refresh_view())["revision"])
+
+    # --- Lease ---
+
+    async def _grant(self, request: Any) -> Any:
+        ttl_s = max(request.TTL, _TTL_S_MIN)
+        if ttl_s * 1000 > LEASE_TTL_MS_MAX:
+            raise EtcdError(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL")
+        if request.ID < 0:
+            raise unimplemented("a negative id of a lease")
+        result = await self._link.call("etcd.grant", {"ttl_ms": ttl_s * 1000, "lease": request.ID})
+        return pb.LeaseGrantResponse(
+            header=self._link.header(result["revision"]), ID=result["lease"], TTL=ttl_s
+        )
+
+    async def _call_for_lease(self, method: str, lease: int, *on_item: Any, **params: Any) -> Any:
+        if lease <= 0:
+            raise errors.LeaseNotFound(f"lease {lease}")
+        return await self._link.call(method, {"lease": lease, **params}, *on_item)
+
+    async def _revoke(self, request: Any) -> Any:
+        revision = await self._call_for_lease("etcd.revoke", request.ID)
+        return pb.HeaderResponse(header=self._link.header(revision))
+
+    async def _keep_alive(self, requests: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+        async for request in requests:
+            try:
+                result = await self._call_for_lease("etcd.keepalive", request.ID)
+                header, ttl_s = self._link.header(result["revision"]), -(-result["ttl_ms"] // 1000)
+            except errors.LeaseNotFound:
+                header, ttl_s = await self._header(), 0
+            yield pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
+
+    async def _time_to_live(self, request: Any) -> Any:
+        rows: list[list[bytes]] = []
+        try:
+            result = await self._call_for_lease("etcd.lease", request.ID, rows.extend, keys=request.keys)
+        except errors.LeaseNotFound:
+            return pb.LeaseTimeToLiveResponse(header=await self._header(), ID=request.ID, TTL=-1)
+        return pb.LeaseTimeToLiveResponse(
+            header=self._link.header(result["revision"]),
+            ID=request.ID,
+            TTL=result["remaining_ms"] // 1000,
+            grantedTTL=-(-result["ttl_ms"] // 1000),
+            keys=[key for (key,) in rows],
+        )
+
+    async def _leases(self, request: Any) -> Any:
+        rows: list[list[int]] = []
+        await self._link.call("lease.list", {}, rows.extend)
+        return pb.LeaseLeasesResponse(header=await self._header(), leases=[{"ID": row[0]} for row in rows])
+
+    # --- Cluster, Maintenance, Auth ---
+
+    async def _members(self, request: Any) -> Any:
+        if request.linearizable:
+            await self._handlers["Range"](pb.RangeRequest(key=b"\0", count_only=True))
+        header, view = await self._header(), self._link.view
+        members = [
+            pb.Member(
+                ID=node, name=name, isLearner=learns, clientURLs=[self._url] if node == view["node"] else []
+            )
+            for node, name, learns in view["members"]
+        ]
+        return pb.MemberListResponse(header=header, members=members)
+
+    async def _status(self, request: Any) -> Any:
+        figures = (await self._link.call("status", {}))["figures"]
+        header, view = await self._header(), self._link.view
+        return pb.StatusResponse(
+            header=header,
+            version=VERSION,
+            dbSize=figures["state_bytes"],
+            dbSizeInUse=figures["state_bytes"],
+            leader=view["leader"],
+            raftIndex=header.revision,
+            raftAppliedIndex=header.revision,
+            raftTerm=view["term"],
+            errors=[] if view["leader"] else [no_leader().text],
+            isLearner=any(learns for node, _, learns in view["members"] if node == view["node"]),
+        )
+
+    async def _alarms(self, request: Any) -> Any:
+        if request.action != pb.AlarmAction.GET:
+            raise unimplemented("changing an alarm")
+        header, view = await self._header(), self._link.view
+        is_shown = view["is_full"] and request.alarm in (pb.AlarmType.NONE, pb.AlarmType.NOSPACE)
+        alarms = [pb.AlarmMember(memberID=view["node"], alarm=pb.AlarmType.NOSPACE)] if is_shown else []
+        return pb.AlarmResponse(header=header, alarms=alarms)
+
+    async def _authenticate(self, request: Any) -> Any:
+        raise EtcdError(StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
+
+    async def _auth_status(self, request: Any) -> Any:
+        return pb.AuthStatusResponse(header=await self._header(), enabled=False)

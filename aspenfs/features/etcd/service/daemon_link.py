@@ -1,0 +1,160 @@
+"""The server's connections to the daemon's control socket, and its view of the cluster.
+
+A connection carries a bounded number of requests, so there are pools of them. Everything that the daemon
+sends is read at once: a slow client of the API must not hold up the others.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.control import protocol
+from aspenfs.features.etcd.core.messages import pb
+from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_LEADERLESS_SECONDS, CONTROL_REQUESTS_MAX
+
+_CALL_CONNECTIONS_MAX: Final = 32  # further calls get Overloaded
+_WATCH_CONNECTIONS_MAX: Final = 512  # likewise; the rest of the daemon's connections is for other programs
+_VIEW_S: Final = 1.0  # between two requests for the view
+
+Receiver = Callable[[protocol.Message], object]  # gets each {item}, and at last a {result} or an {error}
+
+
+class _Connection(asyncio.Protocol):
+    """One connection. Requests may be sent before it is established."""
+
+    def __init__(self, path: str) -> None:
+        self.receivers: dict[int, Receiver] = {}
+        self.is_lost = False
+        self._transport: Any = None
+        self._unsent = [protocol.encode(protocol.hello(os.urandom(protocol.CLIENT_ID_BYTES)))]
+        self._received = bytearray()
+        self._connecting = asyncio.create_task(self._connect(path))
+
+    async def _connect(self, path: str) -> None:
+        try:
+            await asyncio.get_running_loop().create_unix_connection(lambda: self, path)
+        except OSError as error:
+            self.connection_lost(error)
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        transport.write(b"".join(self._unsent))
+        self._unsent.clear()
+
+    def send(self, message: protocol.Message) -> None:
+        if self._transport is None:
+            self._unsent.append(protocol.encode(message))
+        else:
+            self._transport.write(protocol.encode(message))
+
+    def data_received(self, data: bytes) -> None:
+        buffer, header = self._received, protocol.HEADER_BYTES
+        buffer += data
+        while len(buffer) >= header and len(buffer) >= (
+            end := header + protocol.payload_size(buffer[:header])
+        ):
+            message = protocol.decode(buffer[header:end], CONTROL_FRAME_BYTES_MAX)
+            del buffer[:end]
+            if (number := message.get("id")) is not None:
+                (self.receivers[number] if "item" in message else self.receivers.pop(number))(message)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.is_lost = True
+        while self.receivers:
+            self.receivers.popitem()[1]({"error": protocol.encode_error(errors.Closed("no daemon"))})
+
+
+class _Pool:
+    def __init__(self, path: str, count_max: int) -> None:
+        self._path, self._count_max = path, count_max
+        self._connections: list[_Connection] = []
+        self._numbers = count()
+
+    def start(self, method: str, params: Mapping[str, Any], receive: Receiver) -> Callable[[], None]:
+        """Sends a request. Returns a function that cancels it, after which `receive` gets nothing more.
+
+        Raises Overloaded if all connections are full.
+        """
+        connection, number = self._with_room(), next(self._numbers)
+        connection.send({"id": number, "method": method, "params": params})
+        connection.receivers[number] = receive
+
+        def cancel() -> None:
+            if number in connection.receivers:
+                connection.receivers[number] = lambda message: None  # it counts until the daemon answers
+                connection.send({"cancel": number})
+
+        return cancel
+
+    def _with_room(self) -> _Connection:
+        for connection in self._connections:
+            if len(connection.receivers) < CONTROL_REQUESTS_MAX and not connection.is_lost:
+                return connection
+        self._connections = [one for one in self._connections if not one.is_lost]
+        if len(self._connections) >= self._count_max:
+            raise errors.Overloaded("all connections to the daemon are full")
+        self._connections.append(_Connection(self._path))
+        return self._connections[-1]
+
+
+class DaemonLink:
+    """Sends requests to the daemon. `view` is the last result of `etcd.view`."""
+
+    def __init__(self, path: str) -> None:
+        self._calls = _Pool(path, _CALL_CONNECTIONS_MAX)
+        self.start_watch = _Pool(path, _WATCH_CONNECTIONS_MAX).start
+        self.view: Mapping[str, Any] = {}
+        self.is_leaderless = False  # for longer than an election takes
+        self.on_leaderless: set[Callable[[], object]] = set()
+
+    async def call(
+        self, method: str, params: Mapping[str, Any], on_item: Callable[[Any], object] = lambda item: None
+    ) -> Any:
+        """Returns the result of a request, or raises its error. An error of `on_item` ends the request."""
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+        def receive(message: protocol.Message) -> None:
+            if answer.done():
+                return
+            if "result" in message:
+                answer.set_result(message["result"])
+            elif "error" in message:
+                answer.set_exception(protocol.decode_error(message["error"]))
+            else:
+                try:
+                    on_item(message["item"])
+                except Exception as error:
+                    answer.set_exception(error)
+
+        cancel = self._calls.start(method, params, receive)
+        try:
+            return await answer
+        finally:
+            cancel()
+
+    def header(self, revision: int) -> Any:
+        view = self.view
+        return pb.ResponseHeader(
+            cluster_id=view["cluster"], member_id=view["node"], revision=revision, raft_term=view["term"]
+        )
+
+    async def refresh_view(self) -> Mapping[str, Any]:
+        self.view = await self.call("etcd.view", {})
+        return self.view
+
+    async def follow_view(self) -> None:
+        """Keeps `view` and `is_leaderless` current, until cancelled."""
+        leaderless_s = 0.0
+        while True:
+            await asyncio.sleep(_VIEW_S)
+            with suppress(errors.AspenError):
+                await self.refresh_view()
+            leaderless_s = 0.0 if self.view["leader"] else leaderless_s + _VIEW_S
+            self.is_leaderless = leaderless_s >= CONTROL_LEADERLESS_SECONDS
+            if self.is_leaderless:
+                for callback in list(self.on_leaderless):
+                    callback()

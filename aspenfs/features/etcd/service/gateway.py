@@ -1,0 +1,175 @@
+"""Serves etcd's JSON gateway on one HTTP/1.1 connection: POST /v3/METHOD, GET /version and GET /health.
+
+Messages have protobuf's JSON form with the API's own field names. A stream of requests is the JSON values of
+the body, and a stream of responses has one line for each.
+"""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import h11
+from google.protobuf import json_format
+
+from aspenfs.features.etcd.core.messages import METHODS
+from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
+from aspenfs.features.etcd.service.api import REQUEST_BYTES_MAX, VERSION, EtcdApi
+
+_BODY_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX  # base64 and names make JSON larger
+_READ_BYTES: Final = 65_536
+_HTTP_STATUS: Final = {
+    StatusCode.UNKNOWN: 500,
+    StatusCode.INVALID_ARGUMENT: 400,
+    StatusCode.NOT_FOUND: 404,
+    StatusCode.PERMISSION_DENIED: 403,
+    StatusCode.RESOURCE_EXHAUSTED: 429,
+    StatusCode.FAILED_PRECONDITION: 412,
+    StatusCode.ABORTED: 409,
+    StatusCode.OUT_OF_RANGE: 400,
+    StatusCode.UNIMPLEMENTED: 501,
+    StatusCode.UNAVAILABLE: 503,
+}
+_PATHS: Final = {method.gateway_path: name for name, method in METHODS.items()} | {
+    "kv/lease/revoke": "LeaseRevoke",
+    "kv/lease/timetolive": "LeaseTimeToLive",
+    "kv/lease/leases": "LeaseLeases",
+}
+_ROUTES: Final = {f"/{v3}/{path}".encode(): name for v3 in ("v3", "v3beta") for path, name in _PATHS.items()}
+_JSON: Final = ("content-type", "application/json")
+
+T = TypeVar("T")
+
+
+def _parse(body: bytes, kind: Any) -> Iterator[Any]:
+    """Yields the messages of a body. Raises EtcdError, also for a field that the message does not have."""
+    try:
+        text, decoder = body.decode().strip() or "{}", json.JSONDecoder()
+        while text:
+            fields, end = decoder.raw_decode(text)
+            if not isinstance(fields, dict):
+                raise ValueError("a request is a JSON object")
+            yield json_format.ParseDict(fields, kind())
+            text = text[end:].lstrip()
+    except (ValueError, RecursionError, json_format.Error) as error:
+        raise EtcdError(StatusCode.INVALID_ARGUMENT, f"aspenfs: {error!s:.300}") from None
+
+
+async def _each(messages: Iterator[Any]) -> AsyncIterator[Any]:
+    for message in messages:
+        yield message
+
+
+def _fields(message: Any) -> Any:
+    return json_format.MessageToDict(message, preserving_proto_field_name=True)
+
+
+def _encode(fields: Any) -> bytes:
+    return json.dumps(fields, separators=(",", ":")).encode()
+
+
+class GatewayConnection:
+    """One client of the gateway. `first` is what has been read from it already."""
+
+    def __init__(
+        self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes
+    ):
+        self._api, self._reader, self._writer = api, reader, writer
+        self._http = h11.Connection(h11.SERVER)
+        self._http.receive_data(first)
+
+    async def serve(self) -> None:
+        """Answers requests until the client leaves or breaks the protocol."""
+        with suppress(h11.ProtocolError):
+            while isinstance(request := await self._next_event(), h11.Request):
+                try:
+                    await self._answer(request, await self._body())
+                except EtcdError as error:
+                    fields = {"error": error.text, "message": error.text, "code": error.code}
+                    await self._respond(_HTTP_STATUS[error.code], fields)
+                self._http.start_next_cycle()  # raises unless the connection can be used again
+
+    async def _next_event(self) -> Any:
+        while (event := self._http.next_event()) is h11.NEED_DATA:
+            self._http.receive_data(await self._reader.read(_READ_BYTES))
+        return event
+
+    async def _body(self) -> bytes:
+        if self._http.they_are_waiting_for_100_continue:
+            await self._send(h11.InformationalResponse(status_code=100, headers=[]))
+        body = bytearray()
+        while isinstance(event := await self._next_event(), h11.Data):
+            body += event.data
+            if len(body) > _BODY_BYTES_MAX:
+                raise invalid("request is too large")
+        return bytes(body)
+
+    async def _send(self, *events: Any) -> None:
+        self._writer.write(b"".join(self._http.send(event) or b"" for event in events))
+        await self._writer.drain()
+
+    async def _respond(self, status: int, fields: Any) -> None:
+        body = _encode(fields)
+        head = h11.Response(status_code=status, headers=[_JSON, ("content-length", str(len(body)))])
+        await self._send(head, h11.Data(body), h11.EndOfMessage())
+
+    async def _answer(self, request: h11.Request, body: bytes) -> None:
+        path, headers, api = request.target.partition(b"?")[0], dict(request.headers), self._api
+        if b"origin" in headers:  # any page in a browser on this host could otherwise change keys
+            raise EtcdError(StatusCode.PERMISSION_DENIED, "aspenfs: requests from web pages are refused")
+        if (request.method, path) == (b"GET", b"/version"):
+            return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": VERSION})
+        if (request.method, path) == (b"GET", b"/health"):
+            status, word = (503, "false") if api.is_leaderless else (200, "true")
+            return await self._respond(status, {"health": word})
+        if request.method != b"POST" or path not in _ROUTES:
+            raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
+        name, needs_leader = _ROUTES[path], headers.get(b"grpc-metadata-hasleader") == b"true"
+        method = METHODS[name]
+        messages = _parse(body, method.request)
+        if method.streams_requests:
+            return await self._while_connected(self._stream(name, _each(messages), needs_leader))
+        message = next(messages)
+        if next(messages, None) is not None:
+            raise invalid("this method takes one request")
+        if method.streams_responses:
+            return await self._while_connected(self._stream(name, message, needs_leader))
+        call = api.call(name, message, needs_leader=needs_leader)
+        may_wait = name in ("Lock", "Campaign")
+        return await self._respond(200, _fields(await (self._while_connected(call) if may_wait else call)))
+
+    async def _stream(self, name: str, request: Any, needs_leader: bool) -> None:
+        async def send(fields: Any) -> None:
+            is_first = self._http.our_state is h11.SEND_RESPONSE
+            head = [h11.Response(status_code=200, headers=[_JSON])] if is_first else []
+            await self._send(*head, h11.Data(_encode(fields) + b"\n"))
+
+        try:
+            await self._api.stream(
+                name, request, lambda response: send({"result": _fields(response)}), needs_leader=needs_leader
+            )
+        except EtcdError as error:
+            if self._http.our_state is h11.SEND_RESPONSE:
+                raise
+            status = _HTTP_STATUS[error.code]
+            await send({"error": {"grpc_code": error.code, "http_code": status, "message": error.text}})
+        await self._send(h11.EndOfMessage())
+
+    async def _while_connected(self, work: Awaitable[T]) -> T:
+        """Returns the result of `work`. If the client leaves first, cancels it and raises ConnectionError."""
+        working, leaving = asyncio.ensure_future(work), asyncio.create_task(self._wait_for_end())
+        await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
+        working.cancel()
+        leaving.cancel()
+        await asyncio.wait((working, leaving))
+        if working.cancelled():
+            raise ConnectionResetError
+        return working.result()
+
+    async def _wait_for_end(self) -> None:
+        with suppress(OSError):
+            while len(self._http.trailing_data[0]) < _BODY_BYTES_MAX and (
+                data := await self._reader.read(_READ_BYTES)
+            ):
+                self._http.receive_data(data)  # the next request

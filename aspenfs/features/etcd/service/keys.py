@@ -1,0 +1,252 @@
+"""Serves etcd's service KV: ranges, puts, deletions, transactions and compaction.
+
+Most transactions become one of the store, with the same compares and branches. The others are *planned*: the
+server reads what their compares depend on, chooses the branches, and sends the chosen operations with
+compares that hold while the keys that it read are unchanged. If those fail, it plans again.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.etcd.core import requests
+from aspenfs.features.etcd.core.messages import pb
+from aspenfs.features.etcd.core.requests import KEY, LEASE, VALUE, Row, key_value, span
+from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
+from aspenfs.features.etcd.service.daemon_link import DaemonLink
+from aspenfs.limits import MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX
+
+RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
+_ROW_BYTES: Final = 300  # of memory for a row, beside its key and value
+
+
+class _Rows:
+    """Collects the rows that the daemon sends for one request, by the number of the operation."""
+
+    def __init__(self) -> None:
+        self.of: dict[int, list[Row]] = defaultdict(list)
+        self._size = 0
+
+    def add(self, rows: Sequence[Row], number: int = 0) -> None:
+        self._size += sum(len(row[KEY]) + len(row[VALUE]) + _ROW_BYTES for row in rows)
+        if self._size > RESPONSE_BYTES_MAX:
+            text = f"aspenfs: the response exceeds {RESPONSE_BYTES_MAX // MIB} MiB: read the range in parts"
+            raise EtcdError(StatusCode.RESOURCE_EXHAUSTED, text)
+        self.of[number] += rows
+
+
+class _Outcome(NamedTuple):
+    """What the store has answered to a transaction."""
+
+    header: Any
+    rows: dict[int, list[Row]]
+    counts: Sequence[Any]
+
+
+_Respond = Callable[[_Outcome], Any]  # builds a ResponseOp
+
+
+class _Plan:
+    """The store's operations for one branch, and the compares that keep the choice of them valid."""
+
+    def __init__(self, revision: int = 0, *, is_read_only: bool = False) -> None:
+        self.revision, self.is_read_only = revision, is_read_only
+        self.guards: list[dict[str, Any]] = []
+        self.operations: list[dict[str, Any]] = []
+
+    def add(self, op: str, **fields: Any) -> int:
+        self.operations.append({"op": op, **fields})
+        return len(self.operations) - 1
+
+
+def _is_read_only(txn: Any) -> bool:
+    return all(
+        _is_read_only(one.request_txn) if one.HasField("request_txn") else one.HasField("request_range")
+        for one in (*txn.success, *txn.failure)
+    )
+
+
+def _needs_reads(operation: Any) -> bool:
+    """Returns whether an operation can only be sent to the store after reading from it."""
+    put = operation.request_put
+    is_old = operation.request_range.revision > 0
+    return bool(
+        operation.HasField("request_txn") or put.ignore_value or put.ignore_lease or is_old or put.lease < 0
+    )
+
+
+class KeyService:
+    def __init__(self, link: DaemonLink) -> None:
+        self._link = link
+
+    async def range(self, request: Any) -> Any:
+        requests.check_range(request)
+        return await self._range(request, max(request.revision, 0))
+
+    async def _range(self, request: Any, revision: int) -> Any:
+        keys_only = request.count_only or (request.keys_only and request.sort_target != pb.SortTarget.VALUE)
+        rows, result = await self._read(
+            span(request.key, request.range_end),
+            revision,
+            rows=requests.rows_needed(request),
+            keys_only=keys_only,
+            serializable=request.serializable,
+        )
+        response = requests.range_response(request, rows, result["count"])
+        response.header.CopyFrom(self._link.header(result["revision"]))
+        return response
+
+    async def _read(self, keys: dict[str, Any], revision: int, **options: Any) -> tuple[list[Row], Any]:
+        found = _Rows()
+        params = {"revision": revision, "rows": None, "keys_only": False, "serializable": False}
+        result = await self._link.call("etcd.range", params | keys | options, found.add)
+        return result["records"] or found.of[0], result
+
+    async def put(self, request: Any) -> Any:
+        return (await self.txn(pb.TxnRequest(success=[{"request_put": request}]))).responses[0].response_put
+
+    async def delete_range(self, request: Any) -> Any:
+        response = await self.txn(pb.TxnRequest(success=[{"request_delete_range": request}]))
+        return response.responses[0].response_delete_range
+
+    async def compact(self, request: Any) -> Any:
+        revision = await self._link.call("etcd.compact", {"revision": request.revision})
+        return pb.HeaderResponse(header=self._link.header(revision))
+
+    async def txn(self, request: Any) -> Any:
+        requests.check_txn(request)
+        compares = [requests.store_compare(one) for one in request.compare]
+        is_read_only = _is_read_only(request)
+        if is_read_only or None in compares or any(map(_needs_reads, (*request.success, *request.failure))):
+            return await self._planned_txn(request, is_read_only=is_read_only)
+        then, else_ = _Plan(), _Plan()
+        if_so = [await self._add(then, one) for one in request.success]
+        if_not = [await self._add(else_, one) for one in request.failure]
+        succeeded, outcome = await self._commit(compares, then.operations, else_.operations)
+        responses = [respond(outcome) for respond in (if_so if succeeded else if_not)]
+        return pb.TxnResponse(header=outcome.header, succeeded=succeeded, responses=responses)
+
+    async def _planned_txn(self, request: Any, *, is_read_only: bool) -> Any:
+        operations = (*request.success, *request.failure)
+        serializable = bool(operations) and all(one.request_range.serializable for one in operations)
+        for _ in range(TXN_ATTEMPTS_MAX):
+            _, newest = await self._read(span(b"\0", b""), 0, serializable=serializable)
+            plan = _Plan(newest["revision"], is_read_only=is_read_only)
+            respond = await self._add_txn(plan, request)
+            succeeded, outcome = True, _Outcome(self._link.header(plan.revision), {}, ())
+            if plan.operations:
+                succeeded, outcome = await self._commit(plan.guards, plan.operations, [])
+            if succeeded:
+                response = respond(outcome).response_txn
+                response.header.CopyFrom(outcome.header)
+                return response
+        raise EtcdError(StatusCode.ABORTED, "aspenfs: the keys of this transaction change too often")
+
+    async def _commit(self, compares: list[Any], then: list[Any], else_: list[Any]) -> tuple[bool, _Outcome]:
+        if max(len(compares), len(then), len(else_)) > TXN_OPS_MAX:
+            raise unimplemented(f"a transaction that takes more than {TXN_OPS_MAX} compares or operations")
+        found = _Rows()
+        result = await self._link.call(
+            "etcd.txn",
+            {"compares": compares, "then": then, "else": else_},
+            lambda item: found.add(item["records"], item["response"]),
+        )
+        return result["succeeded"], _Outcome(
+            self._link.header(result["revision"]), found.of, result["responses"]
+        )
+
+    # --- planning ---
+
+    async def _add(self, plan: _Plan, operation: Any) -> _Respond:
+        match operation.WhichOneof("choice"):
+            case "request_range":
+                return await self._add_range(plan, operation.request_range)
+            case "request_put":
+                return await self._add_put(plan, operation.request_put)
+            case "request_delete_range":
+                return self._add_delete(plan, operation.request_delete_range)
+            case _:
+                return await self._add_txn(plan, operation.request_txn)
+
+    async def _add_range(self, plan: _Plan, request: Any) -> _Respond:
+        read = None
+        if request.revision > 0 or plan.is_read_only:
+            read = await self._range(request, request.revision if request.revision > 0 else plan.revision)
+        else:
+            number = plan.add("range", **span(request.key, request.range_end))
+
+        def respond(outcome: _Outcome) -> Any:
+            response = read
+            if response is None:
+                response = requests.range_response(request, outcome.rows[number], len(outcome.rows[number]))
+            response.header.CopyFrom(outcome.header)
+            return pb.ResponseOp(response_range=response)
+
+        return respond
+
+    async def _add_put(self, plan: _Plan, request: Any) -> _Respond:
+        value, lease = request.value, request.lease
+        if lease < 0:
+            raise errors.LeaseNotFound(f"lease {lease}")
+        if request.ignore_value or request.ignore_lease:
+            rows, _ = await self._read(span(request.key, b""), plan.revision, serializable=True)
+            if not rows:
+                raise invalid("key not found")
+            plan.guards.append(requests.unchanged(rows[0]))
+            value = rows[0][VALUE] if request.ignore_value else value
+            lease = rows[0][LEASE] if request.ignore_lease else lease
+        number = plan.add("get", key=request.key) if request.prev_kv else None
+        plan.add("put", key=request.key, value=value, lease=lease)
+
+        def respond(outcome: _Outcome) -> Any:
+            rows = [] if number is None else outcome.rows[number]
+            previous = key_value(rows[0]) if rows else None
+            return pb.ResponseOp(response_put=pb.PutResponse(header=outcome.header, prev_kv=previous))
+
+        return respond
+
+    def _add_delete(self, plan: _Plan, request: Any) -> _Respond:
+        keys = span(request.key, request.range_end)
+        read = plan.add("range", **keys) if request.prev_kv else None
+        number = plan.add("delete_range", **keys)
+
+        def respond(outcome: _Outcome) -> Any:
+            previous = [] if read is None else [key_value(row) for row in outcome.rows[read]]
+            deleted = outcome.counts[number]["count"]
+            response = pb.DeleteRangeResponse(header=outcome.header, deleted=deleted, prev_kvs=previous)
+            return pb.ResponseOp(response_delete_range=response)
+
+        return respond
+
+    async def _add_txn(self, plan: _Plan, request: Any) -> _Respond:
+        succeeded = True
+        for compare in request.compare:
+            succeeded = succeeded and await self._evaluate(plan, compare)
+        parts = [await self._add(plan, one) for one in (request.success if succeeded else request.failure)]
+        return lambda outcome: pb.ResponseOp(
+            response_txn=pb.TxnResponse(
+                header={}, succeeded=succeeded, responses=[part(outcome) for part in parts]
+            )
+        )
+
+    async def _evaluate(self, plan: _Plan, compare: Any) -> bool:
+        """Returns whether a compare holds for all keys of its range, and guards the plan against a change of
+        that. As in etcd, the compares of nested transactions see the state before the outermost one.
+        """
+        keys = span(compare.key, compare.range_end)
+        keys_only = compare.target != pb.CompareTarget.VALUE
+        rows, _ = await self._read(keys, plan.revision, keys_only=keys_only, serializable=True)
+        for row in rows:
+            if not requests.holds(compare, row):
+                plan.guards.append(requests.unchanged(row))
+                return False
+        start = keys["start"]
+        for row in rows:
+            if start < row[KEY]:
+                plan.guards.append({"target": "empty", "start": start, "end": row[KEY]})
+            plan.guards.append(requests.unchanged(row))
+            start = row[KEY] + b"\0"
+        if start != keys["end"]:
+            plan.guards.append({"target": "empty", "start": start, "end": keys["end"]})
+        return bool(rows) or requests.holds(compare, None)

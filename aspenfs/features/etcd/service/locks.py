@@ -1,0 +1,145 @@
+"""Serves etcd's services Lock and Election.
+
+Each contender has the key NAME/LEASE, with the lease in hexadecimal, and the oldest key wins. etcd's client
+libraries use the same keys, so their locks and these exclude each other.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.etcd.core.messages import pb
+from aspenfs.features.etcd.core.status import EtcdError, StatusCode
+from aspenfs.features.etcd.service.daemon_link import DaemonLink
+from aspenfs.features.etcd.service.keys import KeyService
+from aspenfs.features.etcd.service.watches import watch
+from aspenfs.kv.types import prefix_end
+
+_SESSION_TTL_MS: Final = 60_000  # of the lease that a contender without one gets, as in etcd
+
+
+def _created_at(key: bytes, revision: int) -> Any:
+    return pb.Compare(key=key, target=pb.CompareTarget.CREATE, create_revision=revision)
+
+
+def _leader_key(request: Any) -> Any:
+    if not request.HasField("leader"):
+        raise EtcdError(StatusCode.UNKNOWN, '"leader" field must be provided')
+    return request.leader
+
+
+class LockService:
+    def __init__(self, link: DaemonLink, keys: KeyService) -> None:
+        self._link, self._keys = link, keys
+
+    async def lock(self, request: Any) -> Any:
+        header, own = await self._contend(request.name, request.lease, b"")
+        return pb.LockResponse(header=header, key=own.key)
+
+    async def unlock(self, request: Any) -> Any:
+        response = await self._keys.delete_range(pb.DeleteRangeRequest(key=request.key))
+        return pb.HeaderResponse(header=response.header)
+
+    async def campaign(self, request: Any) -> Any:
+        header, own = await self._contend(request.name, request.lease, request.value)
+        return pb.CampaignResponse(header=header, leader=own)
+
+    async def proclaim(self, request: Any) -> Any:
+        own = _leader_key(request)
+        put = pb.PutRequest(key=own.key, value=request.value, lease=own.lease)
+        response = await self._while_contending(own, request_put=put) if own.rev else None
+        if response is None or not response.succeeded:
+            raise EtcdError(StatusCode.UNKNOWN, "election: not leader")
+        return pb.HeaderResponse(header=response.header)
+
+    async def resign(self, request: Any) -> Any:
+        return pb.HeaderResponse(header=(await self._withdraw(_leader_key(request))).header)
+
+    async def leader(self, request: Any) -> Any:
+        found = await self._first(request.name, pb.SortOrder.ASCEND)
+        if not found.kvs:
+            raise EtcdError(StatusCode.UNKNOWN, "election: no leader")
+        return pb.LeaderResponse(header=found.header, kv=found.kvs[0])
+
+    async def observe(self, request: Any) -> AsyncGenerator[Any, None]:
+        """Yields the leader's key, and again whenever the leader or its value has changed."""
+        shown, revision, prefix = None, 0, request.name + b"/"
+        while True:
+            try:
+                found = await self._first(request.name, pb.SortOrder.ASCEND, revision=revision)
+            except errors.Compacted:
+                revision = 0
+                continue
+            if found.kvs and found.kvs[0] != shown:
+                shown = found.kvs[0]
+                yield pb.LeaderResponse(header=found.header, kv=shown)
+            after = revision or found.header.revision
+            revision = await self._next_change(after, key=prefix, range_end=prefix_end(prefix))
+
+    async def _contend(self, name: bytes, lease: int, value: bytes) -> tuple[Any, Any]:
+        """Waits until the caller's key is the oldest, and returns a header and its LeaderKey. A caller that
+        leaves meanwhile gives up its place.
+        """
+        if not lease:
+            lease = (await self._link.call("etcd.grant", {"ttl_ms": _SESSION_TTL_MS, "lease": 0}))["lease"]
+        key = b"%s/%x" % (name, lease)
+        put, get = (
+            {"request_put": {"key": key, "value": value, "lease": lease}},
+            {"request_range": {"key": key}},
+        )
+        # Shielded, so that the key is known and can be withdrawn if the caller leaves during the commit.
+        entering = asyncio.ensure_future(self._keys.txn(pb.TxnRequest(success=[put, get])))
+
+        async def own_key() -> Any:
+            created = (await asyncio.shield(entering)).responses[1].response_range.kvs[0].create_revision
+            return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
+
+        try:
+            own = await own_key()
+            return await self._wait_for_turn(own), own
+        except BaseException:
+            with suppress(errors.AspenError, EtcdError):  # then the key ends with its lease
+                await self._withdraw(await own_key())
+            raise
+
+    async def _wait_for_turn(self, own: Any) -> Any:
+        while True:
+            found = await self._first(own.name, pb.SortOrder.DESCEND, max_create_revision=own.rev - 1)
+            if not found.kvs:
+                break
+            await self._next_change(
+                found.header.revision, key=found.kvs[0].key, filters=[pb.FilterType.NOPUT]
+            )
+        if not (await self._keys.txn(pb.TxnRequest(compare=[_created_at(own.key, own.rev)]))).succeeded:
+            raise EtcdError(StatusCode.UNKNOWN, "mutex: session is expired")
+        return found.header
+
+    async def _withdraw(self, own: Any) -> Any:
+        return await self._while_contending(own, request_delete_range={"key": own.key})
+
+    async def _while_contending(self, own: Any, **operation: Any) -> Any:
+        return await self._keys.txn(
+            pb.TxnRequest(compare=[_created_at(own.key, own.rev)], success=[operation])
+        )
+
+    async def _first(self, name: bytes, order: int, **options: int) -> Any:
+        """Reads the oldest or the youngest contender."""
+        prefix = name + b"/"
+        by_age = {"sort_target": pb.SortTarget.CREATE, "sort_order": order, "limit": 1}
+        return await self._keys.range(
+            pb.RangeRequest(key=prefix, range_end=prefix_end(prefix), **by_age, **options)
+        )
+
+    async def _next_change(self, after: int, **selection: Any) -> int:
+        """Waits for a change after a revision, and returns its revision; 0 if the history is compacted."""
+
+        async def requests() -> AsyncGenerator[Any, None]:
+            yield pb.WatchRequest(create_request={"start_revision": after + 1, **selection})
+
+        async with aclosing(watch(self._link, requests())) as responses:
+            while not (response := await anext(responses)).events:
+                if response.canceled:
+                    return 0
+            return int(response.header.revision)

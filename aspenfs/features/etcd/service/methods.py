@@ -1,0 +1,220 @@
+"""The methods `etcd.*` of the control socket: what the server's process needs beyond `kv.*` and `lease.*`.
+
+They exist only with `-o etcd=`. Their one caller is of the daemon's own release, so their form may change.
+None is ordered, because the requests of many clients share a connection.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import aclosing
+from itertools import islice
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
+from aspenfs.features.kv.service.rpc import KEYS_END, kv_commands
+from aspenfs.features.resources import Resources
+from aspenfs.kv import history, leases
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import Record
+from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS
+
+_STEP_KEYS: Final = 128  # that a range reads before other tasks run
+
+
+def etcd_commands(resources: Resources) -> dict[str, Command]:
+    methods = _Methods(resources)
+    txn = kv_commands(resources.store, resources.clock)["kv.txn"]
+    return {
+        "etcd.range": Command(methods.range),
+        "etcd.txn": Command(txn.handler, fast_path=txn.fast_path, fast_path_keeps_order=True),
+        "etcd.compact": Command(methods.compact, small=True),
+        "etcd.watch": Command(methods.watch, lasting=True),
+        "etcd.unchanged": Command(methods.unchanged, small=True),
+        "etcd.grant": Command(methods.grant, small=True),
+        "etcd.keepalive": Command(methods.keepalive, small=True),
+        "etcd.revoke": Command(methods.revoke, small=True),
+        "etcd.lease": Command(methods.lease),
+        "etcd.view": Command(methods.view, small=True),
+    }
+
+
+def _span(call: Call) -> tuple[bytes, bytes]:
+    end = call.params["end"]
+    return KEYS + call.params["start"], KEYS + end if end else KEYS_END
+
+
+def _row(key: bytes, record: Record | None) -> list[Any]:
+    """Encodes a record as `kv.range` does, without size and attributes."""
+    if record is None:
+        return [key[len(KEYS) :]]
+    return [key[len(KEYS) :], record.value, None, *record[1:5]]
+
+
+def _row_bytes(row: list[Any]) -> int:
+    return sum(map(len, row[:2]))
+
+
+def _pages(entries: Iterable[Any], measure: Callable[[Any], int] = _row_bytes) -> Iterator[list[Any]]:
+    """Groups entries into lists that fit a frame."""
+    page, size = [], 0
+    for entry in entries:
+        page.append(entry)
+        size += measure(entry)
+        if len(page) == CONTROL_PAGE_KEYS or size >= CONTROL_PAGE_BYTES:
+            yield page
+            page, size = [], 0
+    if page:
+        yield page
+
+
+class _Methods:
+    def __init__(self, resources: Resources) -> None:
+        assert isinstance(resources.store, NodeStore)
+        self._store, self._resources = resources.store, resources
+
+    async def range(self, call: Call) -> Any:
+        """Sends pages with the first `rows` records (nil: all), and returns {revision, count, records}.
+
+        `count` is that of the whole range. One key alone comes in the result, which saves a message.
+        """
+        store, params, (start, end) = self._store, call.params, _span(call)
+        newest = store.revision if params["serializable"] else await store.barrier()
+        revision, wanted, count = params["revision"] or newest, params["rows"], 0
+        if end == start + b"\0":
+            record = store.get(start, revision=revision)
+            records = [] if record is None else [_row(start, record)]
+            return {"revision": newest, "count": len(records), "records": records}
+        while True:
+            await call.wait_room()
+            found = store.range(
+                start, end, limit=_STEP_KEYS, revision=revision, keys_only=params["keys_only"]
+            )
+            sent = found if wanted is None else found[: max(0, wanted - count)]
+            for page in _pages(_row(*one) for one in sent):
+                await call.item(page)
+            count += len(found)
+            if len(found) < _STEP_KEYS:
+                return {"revision": newest, "count": count, "records": []}
+            start = found[-1][0] + b"\0"
+            await trio.lowlevel.checkpoint()
+
+    async def compact(self, call: Call) -> int:
+        """Discards the history below `revision`. As in etcd, the same revision cannot be compacted twice."""
+        store, revision = self._store, call.params["revision"]
+        if revision > await store.barrier():
+            raise errors.FutureRevision(f"revision {revision}")
+        oldest = history.compacted(store.engine.overlay)
+        if revision < oldest or revision == oldest != 0:
+            raise errors.Compacted(oldest)
+        if revision:
+            await store.compact(revision)
+        return await self._committed()
+
+    async def watch(self, call: Call) -> ItemSubscription:
+        """Sends the current revision, and then items like those of `kv.watch` with progress.
+
+        An event is a pair: the new row, and with `previous` the replaced one, else an empty list.
+        """
+        revision = await self._committed()
+        await call.item(revision)
+        source = _Events(self._store, *_span(call), previous=call.params["previous"])
+        return ItemSubscription(source, (call.params["from_revision"] or revision + 1, 0))
+
+    async def unchanged(self, call: Call) -> int:
+        """Returns a revision up to which the range has no change after revision `after`."""
+        batches = self._store.watch(*_span(call), from_revision=call.params["after"] + 1)  # dropping ends it
+        batch = batches.poll()
+        return (batches.next_revision if batch is None else batch.revision) - 1
+
+    async def grant(self, call: Call) -> Any:
+        lease = await self._store.lease_grant(call.params["ttl_ms"], call.params["lease"])
+        return {"lease": lease, "revision": await self._committed()}
+
+    async def keepalive(self, call: Call) -> Any:
+        ttl_ms = await self._store.lease_keepalive(call.params["lease"])
+        return {"ttl_ms": ttl_ms, "revision": await self._committed()}
+
+    async def revoke(self, call: Call) -> int:
+        await self._store.lease_revoke((await self._users_lease(call)).lease)
+        return await self._committed()
+
+    async def lease(self, call: Call) -> Any:
+        """Returns {revision, ttl_ms, remaining_ms} of a lease. With `keys`, sends pages of its keys first."""
+        lease, engine = await self._users_lease(call), self._store.engine
+        result = {
+            "revision": engine.revision,
+            "ttl_ms": lease.ttl_ms,
+            "remaining_ms": engine.remaining_ms(lease),
+        }
+        if call.params["keys"]:
+            for page in list(_pages(_row(key, None) for key in leases.attached(engine.overlay, lease.lease))):
+                await call.item(page)
+        return result
+
+    async def _users_lease(self, call: Call) -> leases.Lease:
+        """Returns the lease of a request. Raises LeaseNotFound, also for the leases of mounts."""
+        await self._store.barrier()
+        state, lease = self._store.engine.overlay, call.params["lease"]
+        if not leases.is_of_user(state, lease):
+            raise errors.LeaseNotFound(f"lease {lease}")
+        return leases.require(state, lease)
+
+    async def view(self, call: Call) -> Any:
+        """Returns the cluster as this node sees it, without waiting for any other node."""
+        store, view = self._store, self._resources.view()
+        return {
+            "cluster": int.from_bytes(store.identity.cluster_id[:8], "big"),
+            "node": store.node_id,
+            "leader": view.leader,
+            "term": view.term,
+            "is_full": store.condition == "full",
+            "revision": store.engine.committed_revision,
+            "members": [
+                [node, one.name, one.role == "learner"] for node, one in sorted(view.members.items())
+            ],
+        }
+
+    async def _committed(self) -> int:
+        return await self._store.committed(self._store.revision)
+
+
+class _Events:
+    """Produces the items of one `etcd.watch`."""
+
+    def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool) -> None:
+        self._store, self._range, self._previous = store, (start, end), previous
+        self.selection = "etcd", start, end, previous
+
+    async def wait(self, position: Cursor) -> Cursor:
+        if position[1]:
+            return position
+        async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
+            while batches.next_revision == position[0]:
+                with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
+                    if batch := await batches.next_or_compaction():
+                        return batch.revision, 0
+            return batches.next_revision, 0
+
+    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        return self._items(*position)
+
+    def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
+        batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
+        is_quiet = True
+        for revision, events in iter(batches.poll, None):
+            pairs = (
+                (_row(key, record), _row(key, previous) if self._previous and previous else [])
+                for key, record, previous in islice(events, sent, None)
+            )
+            for page in _pages(pairs, lambda pair: sum(map(_row_bytes, pair))):
+                sent += len(page)
+                is_last = sent == len(events)
+                following = (revision + 1, 0) if is_last else (revision, sent)
+                yield {"revision": revision, "events": page, "last": is_last}, following
+            sent, is_quiet = 0, False
+        if is_quiet:
+            unread = batches.next_revision
+            yield {"revision": unread - 1, "events": [], "last": True}, (unread, 0)

@@ -1,0 +1,90 @@
+"""Holds the address of `-o etcd=` in the daemon, and keeps the server's process running.
+
+The daemon owns the listening socket. So an address that is taken fails the mount, and clients wait in the
+socket's queue while the process starts.
+"""
+
+import errno
+import logging
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.cluster.peers import addresses
+from aspenfs.host import installation_guard
+from aspenfs.host.paths import StateDirectory
+
+log = logging.getLogger(__name__)
+
+_BACKLOG: Final = 4_096
+_RELEASE_S: Final = 2.0  # in which the process of a daemon that has crashed gives up the address
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 10.0  # before a restart; it doubles while processes end early
+_STEADY_S: Final = 10.0  # a process that has run this long did not end early
+
+
+class EtcdSupervisor:
+    def __init__(self, where: str, directory: Path) -> None:
+        self._where, self._control_socket = where, StateDirectory(directory).control_socket
+        self._failure = ""  # why no process runs
+
+    async def listen(self) -> None:
+        """Binds the address. Raises Busy if that fails."""
+        host, port = addresses.parse(self._where, listen=True)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        deadline = trio.current_time() + _RELEASE_S
+        while True:
+            try:
+                self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+                return
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE or trio.current_time() > deadline:
+                    raise errors.Busy(f"cannot serve etcd's API on {self._where}: {error.strerror}") from None
+            await trio.sleep(_PAUSE_S_MIN)
+
+    async def run(self) -> None:
+        """Starts the process whenever it has ended. When cancelled, kills it and gives up the address."""
+        pause_s = _PAUSE_S_MIN
+        with self._listener:
+            while True:
+                began = trio.current_time()
+                try:
+                    self._failure = f"its process ended with status {await self._run_process()}"
+                except (OSError, errors.Unavailable) as error:
+                    self._failure = f"its process cannot start: {error}"
+                log.warning("etcd: %s", self._failure)
+                is_early = trio.current_time() - began < _STEADY_S
+                pause_s = min(2 * pause_s, _PAUSE_S_MAX) if is_early else _PAUSE_S_MIN
+                await trio.sleep(pause_s)
+
+    async def _run_process(self) -> int:
+        installation_guard.check()
+        descriptor = self._listener.fileno()
+        arguments = [f"{__package__}.process", str(descriptor), str(self._control_socket)]
+        process = await trio.lowlevel.open_process(
+            [sys.executable, "-P", "-m", *arguments],
+            stdin=subprocess.PIPE,  # the process ends when this closes, also after a crash of the daemon
+            pass_fds=[descriptor],
+            cwd="/",
+            start_new_session=True,
+        )
+        self._failure = ""
+        assert process.stdin is not None
+        try:
+            return await process.wait()
+        finally:
+            process.kill()
+            with trio.CancelScope(shield=True):
+                await process.stdin.aclose()
+                await process.wait()
+
+    def problems(self) -> Sequence[ClusterProblem]:
+        if not self._failure:
+            return ()
+        return [ClusterProblem(f"etcd's API is not served: {self._failure}", "daemon.log has the cause")]

@@ -1,0 +1,242 @@
+"""etcd's API on a real mount: by gRPC with etcdctl, and through the JSON gateway."""
+
+import base64
+import http.client
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.daemon.mount_options import given_options
+from tests.mount.mounting import Mount, alive, wait_for
+
+BYTES = {"key", "range_end", "value", "name", "keys"}
+
+
+def convert(value, code, name=""):
+    """Applies `code` to the fields that are bytes in the API."""
+    if isinstance(value, dict):
+        return {field: convert(one, code, field) for field, one in value.items()}
+    if isinstance(value, list):
+        return [convert(one, code, name) for one in value]
+    return code(value.encode()).decode() if name in BYTES and value is not True else value
+
+
+class Etcd:
+    def __init__(self):
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.where = f"127.0.0.1:{free.getsockname()[1]}"
+        self.mount = Mount(f"etcd={self.where}")
+        self.kv, self.command = self.mount.mountpoint / "kv", ["etcdctl", f"--endpoints={self.where}"]
+
+    def ctl(self, *arguments):
+        done = subprocess.run([*self.command, *arguments], capture_output=True, text=True, timeout=60)
+        return done.stdout + done.stderr
+
+    @contextmanager
+    def post(self, path, *requests, headers=()):
+        with closing(http.client.HTTPConnection(self.where, timeout=30)) as connection:
+            body = "".join(json.dumps(convert(one, base64.b64encode)) for one in requests)
+            connection.request("POST", f"/v3/{path}", body, dict(headers))
+            yield connection
+
+    def __call__(self, path, headers=(), **request):
+        with self.post(path, request, headers=headers) as connection:
+            return convert(json.load(connection.getresponse()), base64.b64decode)
+
+    @contextmanager
+    def stream(self, path, *requests):
+        with self.post(path, *requests) as connection, connection.getresponse() as response:
+            yield (convert(json.loads(line), base64.b64decode)["result"] for line in response)
+
+    def put(self, key, value="", **options):
+        return int(self("kv/put", key=key, value=value, **options)["header"]["revision"])
+
+    def keys(self, prefix, **options):
+        found = self("kv/range", key=f"{prefix}/", range_end=f"{prefix}0", **options)
+        return "".join(one["key"][-1] for one in found.get("kvs", ())), found.get("count"), "more" in found
+
+    def server_pid(self):
+        tasks = Path(f"/proc/{self.mount.pid}/task").glob("*/children")
+        children = [pid for task in tasks for pid in task.read_text().split()]
+        return next(
+            int(pid) for pid in children if "etcd.service" in Path(f"/proc/{pid}/cmdline").read_text()
+        )
+
+
+@pytest.fixture(scope="module")
+def etcd():
+    served = Etcd()
+    try:
+        served.mount.start()
+        yield served
+    finally:
+        served.mount.close()
+
+
+def put(key, value="", **options):
+    return {"request_put": {"key": key, "value": value, **options}}
+
+
+@pytest.mark.parametrize("where", ["*:2379", "192.0.2.1:2379", "127.0.0.1", "127.0.0.1:0"])
+def test_the_address_is_on_loopback_and_has_a_port(where):
+    with pytest.raises(errors.InvalidArgument, match="option etcd"):
+        given_options([f"etcd={where}"])
+
+
+def test_keys_are_files(etcd):
+    assert etcd.ctl("put", "a", "plain") == etcd.ctl("put", "/a", "slash") == "OK\n"
+    assert [(etcd.kv / name).read_text() for name in ("a", "%empty/a")] == ["plain", "slash"]
+    (etcd.kv / "large").write_text("x" * 2**20)
+    assert etcd.ctl("get", "large") == f"large\n{'x' * 2**20}\n"
+    assert etcd.ctl("del", "a", "--prev-kv") == "1\na\nplain\n"
+    assert "aspenfs: /etcdserverpb.Auth/AuthEnable is not supported" in etcd.ctl("auth", "enable")
+    assert "127.0.0.1" in etcd.ctl("member", "list")
+    assert ", 3.5.0, " in etcd.ctl("endpoint", "status")
+
+
+def test_a_rename_wakes_a_watch_once_with_the_whole_value(etcd):
+    revision = etcd.put("moved", "old")
+    command = [*etcd.command, "watch", "moved", f"--rev={revision}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
+        try:
+            assert [watch.stdout.readline() for _ in range(3)][-1] == "old\n"
+            (etcd.kv / "moved.new").write_text("new")
+            (etcd.kv / "moved.new").rename(etcd.kv / "moved")
+            etcd.put("moved", "end")
+            assert "".join(watch.stdout.readline() for _ in range(6)) == "PUT\nmoved\nnew\nPUT\nmoved\nend\n"
+        finally:
+            watch.kill()
+
+
+def test_a_range_counts_sorts_and_filters(etcd):
+    first, second, _ = (etcd.put(f"r/{key}", value) for key, value in ("c2", "a3", "b1"))
+    assert etcd.keys("r", limit=2) == ("ab", "3", True)
+    assert etcd.keys("r", count_only=True) == ("", "3", False)
+    assert etcd.keys("r", sort_order="DESCEND", limit=1) == ("c", "3", True)
+    assert etcd.keys("r", sort_target="VALUE", keys_only=True) == ("bca", "3", False)
+    assert etcd.keys("r", min_mod_revision=second, serializable=True) == ("ab", "3", False)
+    assert etcd.keys("r", revision=first) == ("c", "1", False)
+    for part in "12":
+        etcd("kv/txn", success=[put(f"many/{part}{number:03}") for number in range(128)])
+    assert etcd.keys("many", limit=130) == ((("0123456789" * 13)[:128] + "01"), "256", True)
+
+
+def test_transactions_compare_ranges_and_leases_and_nest(etcd):
+    lease = etcd("lease/grant", TTL=600)["ID"]
+    etcd.put("t/a", "kept", lease=lease)
+    everything = {"key": "t/", "range_end": "t0"}
+    leased = {"target": "LEASE", "lease": lease, **everything}
+    inner = {"compare": [leased], "success": [put("t/b")], "failure": [put("t/c")]}
+    for expected in ("ab", "abc"):
+        done = etcd("kv/txn", success=[{"request_txn": inner}, {"request_range": everything}])
+        assert "".join(one["key"][-1] for one in done["responses"][1]["response_range"]["kvs"]) == expected
+    assert etcd("kv/put", key="t/a", ignore_value=True, prev_kv=True)["prev_kv"]["lease"] == lease
+    (found,) = etcd("kv/range", key="t/a")["kvs"]
+    assert (found["value"], found.get("lease")) == ("kept", None)
+
+
+def test_one_of_many_transactions_finds_a_range_empty(etcd):
+    empty = [{"key": "race/", "range_end": "race0", "target": "CREATE", "create_revision": 0}]
+    with ThreadPoolExecutor(8) as pool:
+        done = pool.map(lambda key: etcd("kv/txn", compare=empty, success=[put(f"race/{key}")]), range(8))
+        assert sum("succeeded" in one for one in done) == 1
+
+
+def test_errors_have_the_codes_and_texts_of_etcd(etcd):
+    old, revision = etcd.put("e"), etcd.put("e")
+    etcd("kv/compaction", revision=revision)
+    for answer, code, text in [
+        (etcd("kv/range", key="e", revision=old), 11, "mvcc: required revision has been compacted"),
+        (etcd("kv/compaction", revision=revision), 11, "mvcc: required revision has been compacted"),
+        (etcd("kv/range", key="e", revision=2**60), 11, "mvcc: required revision is a future revision"),
+        (etcd("kv/put"), 3, "key is not provided"),
+        (etcd("kv/put", key="none", ignore_lease=True), 3, "key not found"),
+        (etcd("kv/put", key="e", lease=7), 5, "requested lease not found"),
+        (etcd("kv/put", key="e", value="x" * (2**20 + 1)), 3, "request is too large"),
+        (etcd("kv/txn", failure=[put("e"), put("e")]), 3, "duplicate key given in txn request"),
+        (etcd("auth/authenticate"), 9, "authentication is not enabled"),
+    ]:
+        assert (answer["code"], answer["message"]) == (code, f"etcdserver: {text}")
+    assert etcd("kv/put", key="e", misspelt=True)["code"] == 3
+    assert etcd("kv/put", key="e", headers={"Origin": "http://example.org"})["code"] == 7
+    assert etcd("maintenance/defragment")["code"] == 12
+    with etcd.stream("watch", {"create_request": {"key": "e", "start_revision": old}}) as responses:
+        assert next(responses)["created"]
+        assert next(responses)["compact_revision"] == str(revision)
+
+
+def test_the_end_of_a_lease_reaches_a_watch_with_the_previous_value(etcd):
+    lease = etcd("lease/grant", TTL=600)["ID"]
+    revision = etcd.put("leased", "last", lease=lease)
+    assert etcd("lease/timetolive", ID=lease, keys=True)["keys"] == ["leased"]
+    assert "keepalived with TTL(600)" in etcd.ctl("lease", "keep-alive", "--once", f"{int(lease):x}")
+    create = {"key": "leased", "prev_kv": True, "filters": ["NOPUT"], "start_revision": revision}
+    newest = etcd.put("elsewhere")
+    with etcd.stream("watch", {"create_request": create}, {"progress_request": {}}) as responses:
+        assert next(responses)["created"]
+        progress = next(responses)
+        assert (progress["watch_id"], int(progress["header"]["revision"]) >= newest) == ("-1", True)
+        etcd("lease/revoke", ID=lease)
+        (event,) = next(responses)["events"]
+    assert (event["type"], event["prev_kv"]["value"]) == ("DELETE", "last")
+    assert etcd("lease/timetolive", ID=lease)["TTL"] == "-1"
+
+
+def test_a_watch_that_is_not_read_misses_nothing(etcd):
+    watches = [{"create_request": {"key": "slow", "watch_id": number}} for number in range(1, 9)]
+    seen = {str(number): [] for number in range(1, 9)}
+    with etcd.stream("watch", *watches) as responses:
+        assert all(next(responses)["created"] for _ in watches)
+        revisions = [etcd.put("slow", "x" * 500_000) for _ in range(4)]
+        for _ in range(4 * len(watches)):
+            response = next(responses)
+            seen[response["watch_id"]].append(int(response["events"][0]["kv"]["mod_revision"]))
+    assert list(seen.values()) == [revisions] * len(watches)
+
+
+def test_a_lock_goes_to_the_oldest_contender_that_still_waits(etcd):
+    held = etcd("lock/lock", name="lock")["key"]
+    with etcd.post("lock/lock", {"name": "lock"}) as leaving:
+        assert wait_for(lambda: etcd.keys("lock")[1] == "2", 30)
+        with etcd.post("lock/lock", {"name": "lock"}) as waiting:
+            assert wait_for(lambda: etcd.keys("lock")[1] == "3", 30)
+            leaving.close()
+            assert wait_for(lambda: etcd.keys("lock")[1] == "2", 30)
+            assert not select.select([waiting.sock], [], [], 0.1)[0]
+            etcd("lock/unlock", key=held)
+            assert "key" in json.load(waiting.getresponse())
+
+
+def test_an_election_is_observed(etcd):
+    leader = etcd("election/campaign", name="vote", value="first")["leader"]
+    with etcd.stream("election/observe", {"name": "vote"}) as leaders:
+        assert next(leaders)["kv"]["value"] == "first"
+        etcd("election/proclaim", leader=leader, value="second")
+        etcd("election/resign", leader=leader)
+        assert etcd("election/leader", name="vote")["message"] == "election: no leader"
+        etcd("election/campaign", name="vote", value="third")
+        assert [next(leaders)["kv"]["value"] for _ in range(2)] == ["second", "third"]
+    assert etcd("election/proclaim", leader=leader)["message"] == "election: not leader"
+
+
+def test_the_server_is_restarted_and_ends_with_its_daemon(etcd):
+    etcd.mount.assert_healthy()
+    os.kill(first := etcd.server_pid(), signal.SIGKILL)
+    assert wait_for(lambda: not alive(first), 30)
+    etcd.put("again")
+    second = etcd.server_pid()
+    etcd.mount.crash()
+    assert not alive(second)
+    etcd.put("again")
+    third = etcd.server_pid()
+    etcd.mount.stop()
+    assert not alive(third)
