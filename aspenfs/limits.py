@@ -253,6 +253,8 @@ METRICS_IDLE_S_MAX = 30  # a connection without a request is closed then
 # --- the HTTP addresses ---
 HTTP_CONNECTIONS_MAX = 2_048  # per address; beyond it an idle connection is evicted, or the new client waits
 HTTP_REQUESTS_MAX = 512  # under way at one address, each with its buffers; more wait
+HTTP_WAITS_MAX = 512  # waits for messages and streams of events at one address; they hold no request slot
+HTTP_HOLDER_WAITS_MAX = 64  # of these for one token: as many as `aspen topic consume` has workers
 HTTP_REST_S = 1  # a connection is safe from eviction this long after a response, since a request may follow
 HTTP_SILENT_S = 5  # and this long after it was opened, or after the first byte of a request
 HTTP_HEADER_BYTES_MAX = 16 * KIB  # the request line and all headers; 64 KiB if they come in one piece

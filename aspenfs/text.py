@@ -2,7 +2,8 @@
 
 import binascii
 import codecs
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from aspenfs import errors
 
@@ -35,3 +36,21 @@ def json_bytes(name: str, data: bytes) -> dict[str, str]:
         return {name: data.decode("utf-8")}
     except UnicodeDecodeError:
         return {name: binascii.b2a_base64(data, newline=False).decode("ascii"), f"{name}_encoding": "base64"}
+
+
+def from_json_bytes(body: Mapping[str, Any], name: str) -> bytes:
+    """Decodes bytes from JSON fields in the format of `json_bytes`. Raises ValueError if they are
+    malformed.
+    """
+    data = body.get(name)
+    if not isinstance(data, str):
+        raise ValueError(f"{name!r} must be text")
+    encoding = body.get(f"{name}_encoding", "utf-8")
+    if encoding == "base64":
+        return binascii.a2b_base64(data, strict_mode=True)
+    if encoding != "utf-8":
+        raise ValueError(f'"{name}_encoding" is "base64" or absent')
+    try:
+        return data.encode("utf-8")
+    except UnicodeEncodeError:
+        raise ValueError(f'{name!r} is not text: write it as base64, with "{name}_encoding"') from None

@@ -2,7 +2,6 @@
 JSON.
 """
 
-import binascii
 import os
 import re
 import shlex
@@ -129,24 +128,6 @@ def escape_bytes(data: bytes, *, limit: int = 0) -> str:
     if limit and len(text) > limit:
         text = f"{text[:limit]}… ({len(data)} bytes)"
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
-
-
-def from_json_bytes(body: Mapping[str, Any], name: str) -> bytes:
-    """Decodes bytes from JSON fields in the format of `json_bytes`. Raises ValueError if they are
-    malformed.
-    """
-    data = body.get(name)
-    if not isinstance(data, str):
-        raise ValueError(f"{name!r} must be text")
-    encoding = body.get(f"{name}_encoding", "utf-8")
-    if encoding == "base64":
-        return binascii.a2b_base64(data, strict_mode=True)
-    if encoding != "utf-8":
-        raise ValueError(f'"{name}_encoding" is "base64" or absent')
-    try:
-        return data.encode("utf-8")
-    except UnicodeEncodeError:
-        raise ValueError(f'{name!r} is not text: write it as base64, with "{name}_encoding"') from None
 
 
 def local_time(time_ns: int, *, zone: bool = False) -> str:

@@ -6,12 +6,22 @@ is idle.
 """
 
 import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import Final
 
 import trio
 
-from aspenfs.limits import HTTP_REQUESTS_MAX, HTTP_REST_S
+from aspenfs.errors import Overloaded
+from aspenfs.limits import (
+    HTTP_CONNECTIONS_MAX,
+    HTTP_HOLDER_WAITS_MAX,
+    HTTP_REQUESTS_MAX,
+    HTTP_REST_S,
+    HTTP_WAITS_MAX,
+)
 from aspenfs.web.connection import HttpConnection
 
 log = logging.getLogger(__name__)
@@ -28,6 +38,7 @@ class ConnectionLimiter:
         self.name, self.limit = name, limit
         self._clients: set[HttpConnection] = set()
         self._requests = trio.Semaphore(HTTP_REQUESTS_MAX)
+        self._lasting: Counter[str] = Counter()  # by holder
         self._changed = trio.Event()
         self._waiting = 0  # new clients, one of each listener at most
         self._waited_s = -inf
@@ -117,3 +128,25 @@ class ConnectionLimiter:
     def end_request(self) -> None:
         self._requests.release()
         self._wake()
+
+    @contextmanager
+    def lasting_request(self, holder: str) -> Iterator[None]:
+        """Counts a wait or a stream of `holder`. Raises Overloaded if it or the address has too many.
+
+        Each occupies a connection, so both bounds shrink with the limit on connections.
+        """
+        for whose, count, most in (
+            ("token", self._lasting[holder], HTTP_HOLDER_WAITS_MAX),
+            ("address", self._lasting.total(), HTTP_WAITS_MAX),
+        ):
+            if count >= max(1, most * self.limit // HTTP_CONNECTIONS_MAX):
+                raise Overloaded(
+                    f"this {whose} has {count} receives and streams under way, which is its limit"
+                )
+        self._lasting[holder] += 1
+        try:
+            yield
+        finally:
+            self._lasting[holder] -= 1
+            if not self._lasting[holder]:
+                del self._lasting[holder]

@@ -8,8 +8,8 @@ not read would keep the daemon from stopping. It also starts a task for each pau
 """
 
 import logging
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping, Sequence
+from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any, Final, cast
 
@@ -54,6 +54,17 @@ def allow_pauses(scope: Scope, pause_s: float) -> None:
     limit the number of such requests.
     """
     scope[_LONG_PAUSE] = pause_s
+
+
+@contextmanager
+def lasting_request(scope: Scope, holder: str) -> Iterator[None]:
+    """Frees the request's slot, and counts the request among the waits and streams of `holder` instead.
+
+    The caller must have read the body and authenticated the client. Raises Overloaded at a bound.
+    """
+    with scope["state"]["connections"].lasting_request(holder):
+        scope["state"]["free_slot"]()
+        yield
 
 
 class Worker:
@@ -153,7 +164,9 @@ class _Session:
     async def _converse(self) -> None:
         worker, client = self._worker, self._client
         async with _Requests() as requests:
-            state = ConnectionState({"client": client, "connections": self._connections})
+            state = ConnectionState(
+                {"client": client, "connections": self._connections, "free_slot": self._end_request}
+            )
             protocol = _OnlyHttp1(
                 worker.app,
                 worker.config,

@@ -107,6 +107,34 @@ def test_what_is_absent_sealed_or_forbidden_has_its_own_exception(api: Api) -> N
     assert api.client.is_authenticated()
 
 
+def test_curl_uses_topics_and_events_and_an_engine_of_that_name_stays(api: Api) -> None:
+    def curl(path: str, *more: str) -> list[str]:
+        return [
+            "curl",
+            "-sSN",
+            "-m60",
+            "-H",
+            f"X-Vault-Token: {api.token}",
+            f"{api.url}/api/v1/{path}",
+            *more,
+        ]
+
+    api.client.sys.enable_secrets_engine("kv", "events")
+    with subprocess.Popen(curl("events?prefix=secrets/events/"), stdout=subprocess.PIPE, text=True) as stream:
+        assert stream.stdout.readline() == "retry: 1000\n"
+        api.client.write_data("events/data/a", data={"data": {}})
+        event = next(json.loads(line[5:]) for line in stream.stdout if "specversion" in line)
+        stream.terminate()
+    assert event["subject"] == "secrets/events/a"
+    api.client.sys.disable_secrets_engine("events")
+    (api.mount.mountpoint / "topics/jobs/groups/pool").mkdir(parents=True)
+    subprocess.check_output(curl("topics/jobs/publish", "-d", '{"messages": [{"payload": "a"}]}'))
+    [message] = json.loads(subprocess.check_output(curl("topics/jobs/groups/pool/receive", "-d", "")))[
+        "messages"
+    ]
+    assert message["payload"] == "a"
+
+
 def test_sealing_and_unsealing(api: Api) -> None:
     sys = api.client.sys
     assert sys.is_initialized()

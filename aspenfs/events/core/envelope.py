@@ -42,6 +42,19 @@ class StreamPosition(NamedTuple):
     revision: int
     ordinal: int = 0
 
+    @classmethod
+    def after(cls, id_: str) -> "StreamPosition | None":
+        """Returns the position after an event's id or a `preceding_id`, or None if the text is neither."""
+        found = re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9}|gap|end)", id_.strip())
+        if found is None:
+            return None
+        return cls(int(found[1]), int(found[2]) + 1) if found[2].isdigit() else cls(int(found[1]) + 1)
+
+    @property
+    def preceding_id(self) -> str:
+        """The id after which a follower continues at this position, whether or not an event has that id."""
+        return f"{self.revision}.{self.ordinal - 1}" if self.ordinal else f"{self.revision - 1}.end"
+
 
 @dataclass(frozen=True, slots=True)
 class StreamEvent:

@@ -255,6 +255,13 @@ class EventStream:
         self.guest_count += 1
         return position
 
+    def check_start(self, position: StreamPosition, now: StreamPosition) -> None:
+        """Raises Compacted or FutureRevision unless a guest that joined at `now` can begin at `position`."""
+        if position.revision < (oldest := journal_reader.oldest(self.store)):
+            raise errors.Compacted(oldest)
+        if position.revision > now.revision:
+            raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
+
     def leave(self) -> None:
         self.guest_count -= 1
 

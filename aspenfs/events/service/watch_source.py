@@ -57,8 +57,12 @@ class EventSource:
             return StreamPosition(changes.next_revision)
 
     async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        return _items(await self.page(StreamPosition(*position)))
+
+    async def page(self, position: StreamPosition) -> EventPage:
+        """Returns the next events without waiting. Raises Compacted."""
         self._committed = await self._stream.store.committed(0)
-        return _items(await self._stream.read(StreamPosition(*position), self._wanted))
+        return await self._stream.read(position, self._wanted)
 
 
 def _items(page: EventPage) -> Iterator[tuple[object, Cursor]]:

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
     from aspenfs.control.command import Command
     from aspenfs.features.resources import Resources
     from aspenfs.features.status.tree.tree import ClusterTree
@@ -48,6 +50,13 @@ def _control(resources: Resources, tree: ClusterTree) -> Mapping[str, Command]:
     return event_stream.commands(tree.stream)
 
 
+def _routes(resources: Resources, tree: ClusterTree) -> Sequence[BaseRoute]:
+    from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.features.status.web import events
+
+    return [events.route(tree.stream, resources.part(SecretsTree).core)]
+
+
 async def _run(resources: Resources, tree: ClusterTree) -> None:
     from aspenfs.features.status.service import event_stream
 
@@ -62,7 +71,7 @@ def _figures(tree: ClusterTree) -> Mapping[str, int]:
 
 FEATURE: Final = Feature(
     name="status",
-    requires=("files",),
+    requires=("files", "secrets"),
     make=_make,
     essential=_essential,
     commands={
@@ -73,6 +82,7 @@ FEATURE: Final = Feature(
         )
     },
     control=_control,
+    routes=_routes,
     run=_run,
     figures=_figures,
     metric_prefix="cluster",

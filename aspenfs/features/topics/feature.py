@@ -56,15 +56,18 @@ def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
 
 
 def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
+    from aspenfs.features.secrets.tree.tree import SecretsTree
     from aspenfs.features.site.web.route import SectionRoute
+    from aspenfs.features.topics.web import api
+
+    secrets = resources.part(SecretsTree).core
 
     def add_to(site: Site) -> None:
-        from aspenfs.features.secrets.tree.tree import SecretsTree
         from aspenfs.features.topics.web import pages
 
-        pages.add_to(site, tree.topics, resources.part(SecretsTree).core)
+        pages.add_to(site, tree.topics, secrets)
 
-    return [SectionRoute(add_to)]
+    return [api.route(tree.topics, secrets), SectionRoute(add_to)]
 
 
 async def _run(resources: Resources, tree: TopicsTree) -> None:

@@ -10,9 +10,9 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from aspenfs.console.output import from_json_bytes
 from aspenfs.host import strict_json
 from aspenfs.kv.types import prefix_end
+from aspenfs.text import from_json_bytes
 
 Body = dict[str, Any]
 Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else

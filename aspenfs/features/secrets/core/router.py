@@ -7,6 +7,7 @@ in `system/` and `auth/`. The keys are managed in `seal/`.
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -278,6 +279,39 @@ class SecretsCore:
         with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
             identity = await self._identify(opened, caller, entry)
             return Authorizer(identity, await opened.policies.acl(identity))
+
+    async def permit(
+        self,
+        caller: CallerCredentials,
+        operation: SecretsOperation,
+        path: str,
+        allows: Callable[["Authorizer"], bool],
+        *,
+        is_repeated: bool = False,
+    ) -> "Authorizer":
+        """Authenticates a caller like `admit`, after a barrier, and refuses it unless `allows` returns true.
+
+        The audit trail records `operation` on `path` with that outcome. A check that `is_repeated` for a
+        running request consumes no use of the token, and is recorded only if it fails.
+        """
+        if self.seal.takeover is not None:
+            await self.seal.takeover.wait()
+        await self.store.barrier()
+        await self.seal.prepare()
+        opened = self.opened()
+        entry = self._entry(caller, operation, (await opened.path_hashes.load())(path))
+        with nullcontext() if is_repeated else entry:
+            try:
+                identity = await self._identify(opened, caller, entry, is_use=not is_repeated)
+                authorizer = Authorizer(identity, await opened.policies.acl(identity))
+                if not allows(authorizer):
+                    raise errors.AccessDenied(
+                        f"permission denied: no policy allows {operation.value} on {path}"
+                    )
+            except errors.AccessDenied:
+                with entry if is_repeated else nullcontext():
+                    raise
+        return authorizer
 
     async def revoke_own(self, identity: CallerIdentity) -> None:
         """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""

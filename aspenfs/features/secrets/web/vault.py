@@ -94,7 +94,7 @@ class VaultApi:
 
         async def answer() -> HTTPResponse:
             response = await self._core.request(
-                _credentials(scope, headers), operation, path, data, wrap_ttl_s=_wrap_ttl_s(headers)
+                credentials(scope, headers), operation, path, data, wrap_ttl_s=_wrap_ttl_s(headers)
             )
             if misplaced:
                 response = replace(response, warnings=[*response.warnings, misplaced])
@@ -135,7 +135,7 @@ def _parse_request(scope: Scope, headers: Headers, body: bytes) -> tuple[Secrets
     operation = _OPERATIONS.get(method)
     if operation is None:
         raise HTTPException(405, f"the method {method} is not known here")
-    _check_headers(headers)
+    check_headers(headers)
     path, ends_in_slash = _path(scope["raw_path"])
     if operation in _WRITES:
         if ends_in_slash:
@@ -145,8 +145,8 @@ def _parse_request(scope: Scope, headers: Headers, body: bytes) -> tuple[Secrets
             raise HTTPException(415, f"PATCH takes a body of the type {_MERGE_PATCH}")
         return operation, path, {"body": body} if kind == _OCSP else parse(body)
     if (operation, path) == _CANCEL_REKEY:
-        return operation, path, {**_query(scope["query_string"]), **parse(body)}
-    query = _query(scope["query_string"])
+        return operation, path, {**parse_query(scope["query_string"]), **parse(body)}
+    query = parse_query(scope["query_string"])
     if method == "GET" and fields.boolean(query, "list"):
         operation = SecretsOperation.LIST
     return operation, path, {name: value for name, value in query.items() if name != "list"}
@@ -160,7 +160,7 @@ def _misplaced(scope: Scope, operation: SecretsOperation, path: str, body: bytes
     if not (scope["query_string"] if writes else body) or (operation, path) == _CANCEL_REKEY:
         return ""
     try:
-        given = _query(scope["query_string"]) if writes else parse(body)
+        given = parse_query(scope["query_string"]) if writes else parse(body)
     except AspenError:
         return ""  # no fields at all
     names = [name for name, value in given.items() if value is not None]
@@ -168,7 +168,8 @@ def _misplaced(scope: Scope, operation: SecretsOperation, path: str, body: bytes
     return f"these fields were ignored, because they belong in the {place}: {listed(names)}" if names else ""
 
 
-def _check_headers(headers: Headers) -> None:
+def check_headers(headers: Headers) -> None:
+    """Refuses namespaces and web pages. Raises InvalidArgument or HTTPException."""
     if headers.get("x-vault-namespace", "").strip().strip("/") not in _ROOT_NAMESPACE:
         raise InvalidArgument("X-Vault-Namespace: there are no namespaces here; leave the header out")
     # Browsers name the page that sends a write. A page of a name that suddenly means this host may set any
@@ -207,7 +208,7 @@ def _whole_ocsp(path: str) -> str:
     return path
 
 
-def _query(text: bytes) -> JSON:
+def parse_query(text: bytes) -> JSON:
     """Parses a query string; a repeated field becomes a list. Raises InvalidArgument if it is not UTF-8 or
     has too many fields.
     """
@@ -230,7 +231,8 @@ def _query(text: bytes) -> JSON:
     return found
 
 
-def _credentials(scope: Scope, headers: Headers) -> CallerCredentials:
+def credentials(scope: Scope, headers: Headers) -> CallerCredentials:
+    """Returns the token of a request, and what its connection shows of the client."""
     token = headers.get("x-vault-token", "").strip()
     if not token:
         scheme, _, rest = headers.get("authorization", "").strip().partition(" ")

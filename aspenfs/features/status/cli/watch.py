@@ -1,7 +1,6 @@
 """`aspen watch`: prints the events of all trees as they happen."""
 
 import os
-import re
 from typing import Final
 
 import click
@@ -86,14 +85,10 @@ def _start(from_revision: int | None, after: str | None) -> StreamPosition | Non
         return None if from_revision is None else StreamPosition(from_revision)
     if from_revision is not None:
         raise click.UsageError("give either --after or --from-revision.")
-    found = re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9}|gap)", after.strip())
+    found = StreamPosition.after(after)
     if found is None:
         raise click.UsageError("--after takes the id of an event, such as 1207.0.")
-    return (
-        StreamPosition(int(found[1]) + 1)
-        if found[2] == "gap"
-        else StreamPosition(int(found[1]), int(found[2]) + 1)
-    )
+    return found
 
 
 def _print(event: StreamEvent, as_json: bool) -> None:

@@ -60,10 +60,7 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
         now = await stream.join()
         try:
             position = start or now
-            if position.revision < (oldest := journal_reader.oldest(stream.store)):
-                raise errors.Compacted(oldest)
-            if position.revision > now.revision:
-                raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
+            stream.check_start(position, now)
             await call.item(item(position))
         except BaseException:
             stream.leave()

@@ -6,7 +6,7 @@ call returns. Access is checked by the tree (`TopicSettings.allows`); the effect
 """
 
 import re
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -240,13 +240,23 @@ class Topics(TopicCatalog):
         await self._ask_group("leave", topic, group, member)
 
     async def receive(
-        self, topic: str, group: str, limit: int = 1, wait_s: float = 0, member: int = 0
+        self,
+        topic: str,
+        group: str,
+        limit: int = 1,
+        wait_s: float = 0,
+        member: int = 0,
+        *,
+        confirm: Callable[[], Awaitable[None]] | None = None,
     ) -> list[MessageDelivery]:
         """Returns up to `limit` messages, fewer if they are large, or none if none arrives within `wait_s`.
 
         By calling, the `member` of a partitioned group declares that it works on no message: it gets its
         unacknowledged messages again, and gives up the partitions that were reassigned. Raises Stale if the
         member is fenced.
+
+        In a competing group, `confirm` is awaited before messages are returned. If it raises, or the call is
+        cancelled, they go back to the group, and their delivery does not count.
         """
         check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
         check_number("member", member)
@@ -258,7 +268,7 @@ class Topics(TopicCatalog):
                 if self.group(topic, group)[0].is_partitioned:
                     found = await self._receive_partitioned(topic, group, limit, member, deadline_ns)
                 else:
-                    found = await self._receive_competing(topic, group, limit, deadline_ns)
+                    found = await self._receive_competing(topic, group, limit, deadline_ns, confirm)
             return found
 
     async def _wait(self, topic: str, group: str, deadline_ns: int) -> bool:
@@ -331,7 +341,12 @@ class Topics(TopicCatalog):
         return found
 
     async def _receive_competing(
-        self, topic: str, group: str, limit: int, deadline_ns: int
+        self,
+        topic: str,
+        group: str,
+        limit: int,
+        deadline_ns: int,
+        confirm: Callable[[], Awaitable[None]] | None,
     ) -> list[MessageDelivery] | None:
         """Makes one attempt to receive from a competing group. Returns None if the caller should
         try again.
@@ -344,6 +359,8 @@ class Topics(TopicCatalog):
             if found:
                 # A node alone shows deliveries before they are durable.
                 await self.store.committed(self.store.revision)
+                if confirm is not None:
+                    await confirm()
         except BaseException:
             self._consumers.abandon(waiter)
             raise

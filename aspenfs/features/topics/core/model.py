@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from aspenfs import errors
 from aspenfs.limits import KIB, MIB, NAME_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX
+from aspenfs.text import json_bytes
 
 TOPICS_MAX: Final = 1_024  # without those for dead letters; a new leader reads them all
 PARTITIONS_MAX: Final = 100  # one transaction can write to all of them
@@ -26,6 +27,7 @@ BATCH_MESSAGES_MAX: Final = 1_000
 BATCH_BYTES_MAX: Final = 900 * KIB  # by `weight`; the rest of a transaction is for the other rows
 SEGMENT_BYTES: Final = 64 * KIB  # of messages in one row, which is decoded to read any of them
 DELAY_MS_MAX: Final = 7 * 86_400_000  # of timeouts and delays
+WAIT_MS_MAX: Final = 60_000  # of one request for messages
 NUMBER_MAX: Final = (1 << 62) - 1
 DEAD_SUFFIX: Final = ".dead"
 COMPETING, PARTITIONED = "competing", "partitioned"
@@ -76,6 +78,21 @@ class MessageDelivery(NamedTuple):
     attempt: int
     message: StoredMessage
     token: int
+
+    def facts(self, gap: int) -> dict[str, Any]:
+        """Returns all but the id and the payload as JSON. `gap` is the count of `Topics.report_gap`."""
+        message = self.message
+        return {
+            "attempt": self.attempt,
+            "token": self.token,
+            "partition": message.partition,
+            "offset": message.offset,
+            "time_ns": message.time_ns,
+            "size": message.size,
+            "gap": gap,
+            **json_bytes("key", message.key),
+            "headers": [{"name": name, **json_bytes("value", one)} for name, one in message.headers.items()],
+        }
 
 
 class TopicSettings(NamedTuple):

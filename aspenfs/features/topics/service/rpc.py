@@ -23,7 +23,6 @@ _PLAIN: Final = (
     "create", "configure", "delete", "create_group", "configure_group", "delete_group", "upload", "join",
     "heartbeat", "leave", "ack", "nack", "extend", "redrive", "seek",
 )  # fmt: skip
-_WAIT_MS_MAX: Final = 60_000
 
 
 def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) -> Command:
@@ -95,7 +94,7 @@ class _Methods:
 
     async def read(self, topic: str, offsets: Any, limit: int = 1, wait_ms: int = 0, id: int = 0) -> Any:
         check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
-        check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
+        check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
         deadline = trio.current_time() + wait_ms / 1000
         await self._store.barrier()
         while True:
@@ -122,7 +121,7 @@ class _Methods:
     async def receive(
         self, call: Call, topic: str, group: str, limit: int = 1, wait_ms: int = 0, member: int = 0
     ) -> Any:
-        check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
+        check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
         for one in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
             await call.item({"id": one.id, "attempt": one.attempt, "token": one.token, **_wire(one.message)})
         with suppress(errors.NotFound):  # it was deleted meanwhile, which the next request reports

@@ -14,7 +14,6 @@ from aspenfs.features.topics.tree.layout import TopicPath
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock
-from aspenfs.text import json_bytes
 from aspenfs.vfs.tree import OpenFile
 
 _RETRY_S: Final = 0.1
@@ -129,21 +128,10 @@ class ReceiveFile(NextFile):
         self._is_empty = False
 
     async def _head_of(self, delivery: MessageDelivery) -> bytes:
-        message, gap = delivery.message, 0
+        gap = 0
         with contextlib.suppress(errors.ClusterError):  # a later delivery reports it
             gap = await self._topics.report_gap(self._place.topic, self._place.group)
-        facts = {
-            "attempt": delivery.attempt,
-            "token": delivery.token,
-            "partition": message.partition,
-            "offset": message.offset,
-            "time_ns": message.time_ns,
-            "size": message.size,
-            "gap": gap,
-            **json_bytes("key", message.key),
-            "headers": [{"name": name, **json_bytes("value", one)} for name, one in message.headers.items()],
-        }
-        return f"{delivery.id}\n{json.dumps(facts)}\n".encode()
+        return f"{delivery.id}\n{json.dumps(delivery.facts(gap))}\n".encode()
 
     def _left_s(self) -> float:
         return max(0, self._deadline_ns - self._clock.monotonic_ns()) / 1e9

@@ -1,1 +1,1 @@
-"""The web pages of topics (docs/events/topics.md), a section of the site in `features/site/web/site.py`."""
+"""Topics over HTTP: the web pages (docs/events/topics.md), and the API (docs/events/http.md)."""

@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from aspenfs.client.connection import ControlClient
-from aspenfs.console.output import escape_bytes, from_json_bytes
+from aspenfs.console.output import escape_bytes
 from aspenfs.control import protocol
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from aspenfs.text import json_bytes
+from aspenfs.text import from_json_bytes, json_bytes
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 
 MISSING, USAGE, COMPARE_FAILED, UNREACHABLE = 1, 2, 3, 4

@@ -1,0 +1,133 @@
+"""Serves /api/v1/topics/: publish, receive, ack, nack and extend for the holders of tokens.
+
+A request needs `update` on its own path. `read` on topics/* shows only the web pages, which have no payloads.
+`Topics` checks the values of the fields. The routes are in docs/events/http.md.
+"""
+
+import base64
+import re
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from starlette.routing import BaseRoute, Route
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.request import JSON, SecretsOperation
+from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
+from aspenfs.features.topics.core import model
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import MessageDelivery, TopicMessage, check_number
+from aspenfs.limits import KIB
+from aspenfs.text import from_json_bytes, json_bytes
+
+_PATH: Final = re.compile(
+    r"topics/([\w.-]{1,255})/(?:publish|groups/([\w-]{1,64})/(receive|ack|nack|extend))", re.ASCII
+)
+_FIELDS: Final = {
+    "publish": ("messages", "producer", "sequence"),
+    "receive": ("limit", "wait_ms"),
+    "ack": ("ids",),
+    "nack": ("ids", "delay_ms"),
+    "extend": ("ids",),
+}
+_MESSAGE_FIELDS: Final = ("payload", "payload_encoding", "key", "key_encoding", "headers")
+_PIECE_BYTES: Final = 48 * KIB  # of a large payload, encoded at a time; base64 needs a multiple of 3
+
+
+def route(topics: Topics, secrets: SecretsCore) -> BaseRoute:
+    return Route(PREFIX + "/topics/{path:path}", TokenApi(secrets, "POST", partial(_answer, topics)))
+
+
+async def _answer(topics: Topics, exchange: ApiExchange) -> None:
+    path, fields, update = exchange.path, exchange.fields, SecretsOperation.UPDATE
+    if (found := _PATH.fullmatch(path)) is None:
+        raise errors.NotFound(
+            "the paths are topics/TOPIC/publish and topics/TOPIC/groups/GROUP/receive, ack, nack and extend"
+        )
+    topic, group, action = found[1], found[2], found[3] or "publish"
+    check_fields(fields, _FIELDS[action], action)
+    permit = await exchange.permit(update, path, lambda caller: caller.may(update, path, fields))
+    if action == "receive":
+        await _receive(topics, topic, group, exchange, permit)
+        return
+    if action == "publish":
+        result = await _publish(topics, topic, fields)
+    else:
+        result = {"refused": await getattr(topics, action)(topic, group, **{"ids": None, **fields})}
+    await exchange.write(encode(result) + b"\n")
+
+
+async def _publish(topics: Topics, topic: str, fields: JSON) -> JSON:
+    messages = fields.get("messages")
+    if not isinstance(messages, list) or not messages:
+        raise errors.InvalidArgument('messages must be a list, such as [{"payload": "hello"}]')
+    if len(messages) > model.BATCH_MESSAGES_MAX:  # before the work of decoding them
+        raise errors.TooLarge(f"a batch has at most {model.BATCH_MESSAGES_MAX} messages: split it")
+    producer = _bytes({"producer": "", **fields}, "producer")
+    if bool(producer) != ("sequence" in fields):
+        raise errors.InvalidArgument("producer and sequence go together: give both or neither")
+    places, repeated = await topics.publish_counted(
+        topic, list(map(_message, messages)), producer, fields.get("sequence", 0)
+    )
+    return {
+        "places": [place and {"partition": place[0], "offset": place[1]} for place in places],
+        "repeated": repeated,
+    }
+
+
+def _message(fields: Any) -> TopicMessage:
+    check_fields(fields, _MESSAGE_FIELDS, "a message")
+    given, headers = fields.get("headers", []), {}
+    if isinstance(given, dict):
+        given = [{"name": name, "value": value} for name, value in given.items()]
+    if not isinstance(given, list):
+        raise errors.InvalidArgument("headers must be an object, or a list of {name, value}")
+    for header in given:
+        check_fields(header, ("name", "value", "value_encoding"), "a header")
+        model.check_name("header", name := header.get("name"))
+        if name in headers:
+            raise errors.InvalidArgument(f"the header {name} is given twice")
+        headers[name] = _bytes(header, "value")
+    return TopicMessage(_bytes(fields, "payload"), _bytes({"key": "", **fields}, "key"), headers)
+
+
+def _bytes(fields: JSON, name: str) -> bytes:
+    try:
+        return from_json_bytes(fields, name)
+    except ValueError as error:
+        raise errors.InvalidArgument(str(error)) from None
+
+
+async def _receive(topics: Topics, topic: str, group: str, exchange: ApiExchange, permit: Permit) -> None:
+    limit, wait_ms = exchange.fields.get("limit", 1), exchange.fields.get("wait_ms", 0)
+    check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
+    async with exchange.lasting(permit):
+        deliveries = await topics.receive(
+            topic, group, limit, wait_ms / 1000, confirm=permit.renew if wait_ms else None
+        )
+        gap = 0
+        with suppress(errors.ClusterError):  # a later delivery reports it
+            gap = await topics.report_gap(topic, group) if deliveries else 0
+        await exchange.write(b'{"messages":[')
+        for number, delivery in enumerate(deliveries):
+            await exchange.write(b"," if number else b"")
+            await _write(topics, exchange, delivery, 0 if number else gap)
+        await exchange.write(b"]}\n")
+
+
+async def _write(topics: Topics, exchange: ApiExchange, delivery: MessageDelivery, gap: int) -> None:
+    """Writes a delivery as JSON. A payload that is stored as chunks is never in memory as a whole."""
+    message, facts = delivery.message, {"id": delivery.id, **delivery.facts(gap)}
+    if not message.upload:
+        await exchange.write(encode({**facts, **json_bytes("payload", message.inline)}))
+        return
+    await exchange.write(encode(facts).removesuffix(b"}") + b',"payload_encoding":"base64","payload":"')
+    rest = b""
+    async for part in topics.parts(message.upload):
+        rest += part
+        while len(rest) >= _PIECE_BYTES:
+            await exchange.write(base64.b64encode(rest[:_PIECE_BYTES]))
+            rest = rest[_PIECE_BYTES:]
+    await exchange.write(base64.b64encode(rest) + b'"}')
