@@ -25,7 +25,7 @@ LARGE = 50 << 20
 
 
 async def peer(request: Request) -> Response:
-    return JSONResponse(client_of(request.scope).peer)
+    return JSONResponse(client_of(request.scope).peer[:4])
 
 
 async def large(request: Request) -> Response:
