@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from aspenfs.client.connection import TIMEOUT_SECONDS
-from aspenfs.console.options import GlobalOptions, LazyGroup
+from aspenfs.console.options import USERS_COMMANDS, GlobalOptions, LazyGroup
 from aspenfs.console.output import EXIT_CODES_HELP
 from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
@@ -125,7 +125,7 @@ def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
 
     It finds the daemon by its state directory. Everything it writes is on disk when it returns.
     """
-    ctx.obj = GlobalOptions(state_dir or None, timeout_s)
+    ctx.obj = GlobalOptions(state_dir or None, timeout_s, ctx.invoked_subcommand in USERS_COMMANDS)
 
 
 def _on_broken_pipe(number: int, frame: object) -> None:

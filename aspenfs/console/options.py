@@ -17,6 +17,7 @@ from aspenfs.console.output import Failure, failures
 from aspenfs.host.paths import (
     STATE_DIR_VARIABLE,
     StateDirectory,
+    choose_socket,
     client_directories,
     client_directory,
     state_directory,
@@ -25,6 +26,7 @@ from aspenfs.host.paths import (
 F = TypeVar("F", bound=Callable[..., Any])
 
 COMPLETIONS_MAX: Final = 1_000  # names read for one completion: a shell shows no more to a person
+USERS_COMMANDS: Final = ("kv", "lock", "election", "watch", "topic")  # also for users who do not own the node
 
 
 class LazyGroup(click.Group):
@@ -53,10 +55,13 @@ class LazyGroup(click.Group):
 
 
 class GlobalOptions:
-    """The values of the global options, passed to every command as the click context's `obj`."""
+    """The values of the global options, passed to every command as the click context's `obj`.
 
-    def __init__(self, state_dir: str | None, timeout_s: float) -> None:
-        self._state_dir, self.timeout_s = state_dir, timeout_s
+    With `is_for_users`, a user who does not own the node connects to the users' socket.
+    """
+
+    def __init__(self, state_dir: str | None, timeout_s: float, is_for_users: bool = False) -> None:
+        self._state_dir, self.timeout_s, self.is_for_users = state_dir, timeout_s, is_for_users
 
     @property
     def directory(self) -> StateDirectory:
@@ -82,7 +87,12 @@ class GlobalOptions:
         return [GlobalOptions(str(directory.path), self.timeout_s) for directory in found] or [self]
 
     def client(self, **options: Any) -> ControlClient:
-        return ControlClient(str(self.directory.control_socket), **{"timeout_s": self.timeout_s, **options})
+        if self.is_for_users:
+            with failures():
+                path = choose_socket(os.environ, os.geteuid(), self._state_dir)
+        else:
+            path = self.directory.control_socket
+        return ControlClient(str(path), **{"timeout_s": self.timeout_s, **options})
 
 
 def _add_state_dir_option(command: click.Command) -> None:
@@ -103,7 +113,7 @@ def _add_state_dir_option(command: click.Command) -> None:
 
 def _choose_state_dir(ctx: click.Context, param: click.Parameter, chosen: str | None) -> None:
     if chosen is not None and isinstance(ctx.obj, GlobalOptions):
-        ctx.obj = GlobalOptions(chosen, ctx.obj.timeout_s)
+        ctx.obj = GlobalOptions(chosen, ctx.obj.timeout_s, ctx.obj.is_for_users)
         root = ctx.find_root()
         root.params["state_dir"] = chosen
         root.set_parameter_source("state_dir", ParameterSource.COMMANDLINE)
@@ -127,5 +137,5 @@ def json_option(command: F) -> F:
 
 def completion_client(ctx: click.Context) -> ControlClient:
     """Returns a client for shell completion, which runs before `GlobalOptions` exists and must not wait."""
-    path = state_directory(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
-    return ControlClient(str(path.control_socket), timeout_s=2)
+    path = choose_socket(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
+    return ControlClient(str(path), timeout_s=2)

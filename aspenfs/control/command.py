@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, Protocol
 
+from aspenfs.host.local_user import LocalUser
+
 Cursor = tuple[int, int]  # a position in a source: a revision, and a number of its events
 
 
@@ -49,7 +51,7 @@ class AnswerMemory(Protocol):
 class Call:
     """A running request as its handler sees it: parameters, the client's credentials, and sending items."""
 
-    __slots__ = ("_accepted", "_room", "_send_item", "client", "gid", "params", "pid", "uid")
+    __slots__ = ("_accepted", "_room", "_send_item", "client", "gid", "groups", "params", "pid", "uid")
 
     def __init__(
         self,
@@ -61,9 +63,29 @@ class Call:
         gid: int = 0,
         pid: int = 0,
         room: AnswerMemory | None = None,
+        groups: frozenset[int] = frozenset(),
     ) -> None:
+        self.groups = groups  # known only on the users' socket
         self.params, self.client, self.uid, self.gid, self.pid = params, client, uid, gid, pid
         self._send_item, self._accepted, self._room = send_item, accepted, room
+
+    @property
+    def user(self) -> LocalUser:
+        return LocalUser(self.uid, self.gid, self.groups)
+
+    def changed(self, params: Mapping[str, Any], send_item: Callable[[Any], Awaitable[None]]) -> "Call":
+        """Returns this call with other parameters and another receiver of items, for a wrapped handler."""
+        return Call(
+            params,
+            self.client,
+            self.uid,
+            send_item,
+            self._accepted,
+            self.gid,
+            self.pid,
+            self._room,
+            self.groups,
+        )
 
     async def item(self, value: Any) -> None:
         """Sends one item ahead of the result; waits while the client does not read."""
@@ -99,6 +121,8 @@ class Command(NamedTuple):
     - `small`: its answer is so small that it never waits for the node's budget of unread answers.
     - `fast_path`: a fast path that may serve a request without a task.
     - `fast_path_keeps_order`: later requests may start before the fast path's answer is written.
+    - `for_users`: the handler on the users' socket, which checks the rights of `Call.user`. A method without
+      one is refused there.
 
     The handler returns the result, any value that msgpack carries. An AspenError that it raises goes to the
     client; any other exception is logged as a bug.
@@ -110,3 +134,4 @@ class Command(NamedTuple):
     fast_path: FastPath | None = None
     fast_path_keeps_order: bool = False
     small: bool = False
+    for_users: Handler | None = None

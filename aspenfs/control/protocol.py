@@ -18,7 +18,7 @@ A frame is a big-endian u32 length and that many bytes of msgpack: always one ma
                                      <-      {notice}       at any time, with the feature NOTICES
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
@@ -114,11 +114,16 @@ def payload_size(header: bytes | bytearray) -> int:
     return size
 
 
-def decode(payload: bytes | bytearray, items_max: int = CONTROL_ITEMS_MAX) -> Message:
+def decode(
+    payload: bytes | bytearray,
+    items_max: int = CONTROL_ITEMS_MAX,
+    decoded: Callable[[Any], Any] | None = None,
+) -> Message:
     """Decodes a frame's payload. Raises ProtocolError unless it is a map with text keys.
 
     The bound on arrays and maps keeps a short message from announcing, level within level, arrays
     that would fill the memory before the first element is read. A client trusts its daemon, and lifts it.
+    Each array and map is passed through `decoded`.
     """
     try:
         message = msgpack.unpackb(
@@ -128,6 +133,8 @@ def decode(payload: bytes | bytearray, items_max: int = CONTROL_ITEMS_MAX) -> Me
             max_array_len=items_max,
             max_map_len=items_max,
             max_ext_len=0,
+            list_hook=decoded,
+            object_hook=decoded,
         )
     except (ValueError, msgpack.exceptions.UnpackException) as error:  # UnicodeDecodeError is a ValueError
         raise errors.ProtocolError(f"not msgpack that is allowed here: {error}") from None

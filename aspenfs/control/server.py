@@ -6,9 +6,13 @@ frames (`protocol.py`) and what requests do (`features/kv/service/rpc.py`, and o
 What a connection sends can end that connection and nothing else. Requests of one connection run at
 the same time, but those marked `ordered` are accepted in the order in which they were sent: a
 client's sequence numbers only mean something in order.
+
+The users' socket speaks the same protocol, with the handlers `Command.for_users` and the bounds of
+`shares.py`. It shares no slot, budget or queue with the control socket.
 """
 
 import contextlib
+import ctypes
 import errno
 import logging
 import math
@@ -16,21 +20,23 @@ import os
 import socket
 import stat
 import struct
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
 import trio
 
 from aspenfs import errors
-from aspenfs.control import protocol
+from aspenfs.control import protocol, shares
 from aspenfs.control.budget import UnreadBudget
 from aspenfs.control.command import Call, Command, ItemSubscription
 from aspenfs.control.fast_path import FastPathRequests
 from aspenfs.control.notices import LeaderNotices
 from aspenfs.control.outbox import ControlOutbox
+from aspenfs.control.shares import ConnectionShare, UserShares
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
 from aspenfs.host import descriptors, free_memory, polling
+from aspenfs.host.local_user import LocalUser
 from aspenfs.limits import (
     CONTROL_CONNECTIONS_MAX,
     CONTROL_HELLO_SECONDS_MAX,
@@ -45,6 +51,8 @@ _RECEIVE_BYTES = 64 * 1024
 _FAREWELL_SECONDS = 1
 _WARNING_SECONDS = 60  # between two lines in the log about refusals
 _LEAVING_SECONDS = 1  # clients tend to leave together
+_SO_PEERGROUPS = 59
+_GROUPS_MAX = 65_536  # NGROUPS_MAX
 
 
 class ControlServer:
@@ -69,6 +77,14 @@ class ControlServer:
         self._admission = _Admission()
         self._feeds, self._budget, self._notices = SharedFeeds(), UnreadBudget(), LeaderNotices(has_leader)
         self._slow_one_left = trio.Event()
+        # A quarter fits into what the other listeners leave of a low limit on open files.
+        self._shares = UserShares(min(shares.CONNECTIONS_MAX, self._admission.count_max // 4))
+        self._users_feeds, self._users_budget = SharedFeeds(), UnreadBudget()
+        self._users_commands = {
+            name: command._replace(handler=command.for_users, fast_path=None)
+            for name, command in self.commands.items()
+            if command.for_users is not None
+        }
 
     def figures(self) -> dict[str, int]:
         return {
@@ -77,6 +93,9 @@ class ControlServer:
             "control_refused_total": self._admission.refused_count,
             "control_unread_bytes": self._budget.unread_bytes,
             "control_disconnected_total": self._budget.disconnected_count,
+            "control_user_connections": self._shares.connections.total,
+            "control_user_refused_total": self._shares.connections.refused_count
+            + self._shares.memory.refused_count,
         }
 
     async def serve(
@@ -96,9 +115,17 @@ class ControlServer:
                 nursery.start_soon(self._give_back)
                 nursery.start_soon(self._notices.run)
                 task_status.started()
-                await trio.serve_listeners(self._serve_connection, [listener])
+                await trio.serve_listeners(partial(self._serve_connection, self._greet), [listener])
         finally:
             remove(path, inode)
+
+    async def serve_users(
+        self, listening: socket.socket, admit: Callable[[LocalUser], Awaitable[None]]
+    ) -> None:
+        """Serves the users' socket until cancelled, beside `serve`. `admit` raises to refuse a user."""
+        async with trio.SocketListener(trio.socket.from_stdlib_socket(listening)) as listener:
+            greet = partial(self._greet_user, admit)
+            await trio.serve_listeners(partial(self._serve_connection, greet), [listener])
 
     async def _give_back(self) -> None:
         """Returns freed memory to the system after slow clients, whose buffers used it, have left."""
@@ -108,26 +135,54 @@ class ControlServer:
             self._slow_one_left = trio.Event()
             await trio.to_thread.run_sync(free_memory.give_back)
 
-    async def _serve_connection(self, stream: trio.SocketStream) -> None:
+    async def _serve_connection(
+        self, greet: Callable[[trio.SocketStream], Awaitable[None]], stream: trio.SocketStream
+    ) -> None:
         try:
             async with stream:
-                await self._greet(stream)
+                try:
+                    await greet(stream)
+                except errors.AspenError as error:
+                    with trio.move_on_after(_FAREWELL_SECONDS):
+                        await stream.send_all(protocol.encode({"error": protocol.encode_error(error)}))
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
             pass  # the client went away
         except Exception:
             log.exception("control: a connection failed")
 
     async def _greet(self, stream: trio.SocketStream) -> None:
-        try:
-            peer = _peer(stream)
-            with self._admission.admit() as place:
-                await self._converse(stream, peer, place)
-        except errors.AspenError as error:
-            with trio.move_on_after(_FAREWELL_SECONDS):
-                await stream.send_all(protocol.encode({"error": protocol.encode_error(error)}))
+        peer = _peer(stream)
+        if peer.uid not in (0, os.geteuid()):
+            raise errors.AccessDenied(
+                f"only root and uid {os.geteuid()}, which runs the daemon, may control it; "
+                f"you are uid {peer.uid}"
+            )
+        with self._admission.admit() as place:
+            await self._converse(stream, peer, place)
 
-    async def _converse(self, stream: trio.SocketStream, peer: "_Peer", place: "_Slot") -> None:
-        frames = _FrameReader(stream)
+    async def _greet_user(
+        self, admit: Callable[[LocalUser], Awaitable[None]], stream: trio.SocketStream
+    ) -> None:
+        peer = _peer(stream)
+        self._shares.connections.take(peer.uid, 1)
+        share = ConnectionShare(self._shares, peer.uid)
+        try:
+            peer = peer._replace(groups=_peer_groups(stream) | {peer.gid})
+            await admit(LocalUser(peer.uid, peer.gid, peer.groups))
+            await self._converse(stream, peer, None, share)
+        finally:
+            share.close()
+            self._shares.connections.give_back(peer.uid, 1)
+
+    async def _converse(
+        self,
+        stream: trio.SocketStream,
+        peer: "_Peer",
+        place: "_Slot | None",
+        share: ConnectionShare | None = None,
+    ) -> None:
+        """Serves a connection that has a `place` on the control socket, or a `share` of the users' socket."""
+        frames = _FrameReader(stream, share)
         with trio.move_on_after(CONTROL_HELLO_SECONDS_MAX) as waiting:
             first = await frames.receive()
         if waiting.cancelled_caught or first is None:
@@ -143,9 +198,13 @@ class ControlServer:
                 }
             )
         )
-        connection = _Connection(stream, frames, self.commands, hello, peer, self._budget, place)
+        commands, budget, feeds = self.commands, self._budget, self._feeds
+        if share is not None:
+            commands, budget, feeds = self._users_commands, self._users_budget, self._users_feeds
+            frames.claim()  # the greeting stays in memory
+        connection = _Connection(stream, frames, commands, hello, peer, budget, place, share)
         try:
-            await connection.run(self._feeds, self._notices)
+            await connection.run(feeds, self._notices)
         finally:
             connection.outbox.close()
             if connection.outbox.was_slow:
@@ -207,12 +266,21 @@ class _Slot:
 
 
 class _FrameReader:
-    """Reads and decodes the messages of one connection."""
+    """Reads and decodes the messages of one connection.
 
-    __slots__ = ("_buffer", "_fd")
+    With a `share`, a frame counts against its user's memory from its header on, until the next one begins.
+    """
 
-    def __init__(self, stream: trio.SocketStream) -> None:
+    __slots__ = ("_buffer", "_cost", "_fd", "_is_counted", "_share")
+
+    def __init__(self, stream: trio.SocketStream, share: ConnectionShare | None = None) -> None:
         self._fd, self._buffer = stream.socket.fileno(), bytearray()
+        self._share, self._cost, self._is_counted = share, 0, False
+
+    def claim(self) -> int:
+        """Returns the bytes that the last message counts. The caller releases them from the share."""
+        cost, self._cost = self._cost, 0
+        return cost
 
     async def receive(
         self, take: Callable[[protocol.Message], bool] = lambda _: False
@@ -243,19 +311,61 @@ class _FrameReader:
         buffer, header = self._buffer, protocol.HEADER_BYTES
         while len(buffer) >= header:
             end = header + protocol.payload_size(buffer[:header])
+            if self._share is not None and not self._is_counted:
+                self._count_frame(self._share, end)
             if len(buffer) < end:
                 break
-            message = protocol.decode(buffer[header:end])
+            if self._share is None:
+                message = protocol.decode(buffer[header:end])
+            else:
+                message = self._decode_counted(self._share, buffer[header:end])
             del buffer[:end]
             if not take(message):
                 return message
         return None
+
+    def _count_frame(self, share: ConnectionShare, size: int) -> None:
+        if size > shares.FRAME_BYTES_MAX:
+            raise errors.ProtocolError(f"a frame of {size} bytes; a user may send {shares.FRAME_BYTES_MAX}")
+        share.release(self.claim())
+        share.hold(size)
+        self._cost, self._is_counted = size, True
+
+    def _decode_counted(self, share: ConnectionShare, payload: bytearray) -> protocol.Message:
+        count = 0
+
+        def decoded(items: Any) -> Any:
+            nonlocal count
+            count += len(items) + 1
+            if count > shares.FRAME_ITEMS_MAX:
+                raise errors.ProtocolError(f"a user's frame may have {shares.FRAME_ITEMS_MAX} items in all")
+            return items
+
+        message = protocol.decode(payload, decoded=decoded)
+        share.hold(count * shares.ITEM_BYTES)
+        self._cost, self._is_counted = self._cost + count * shares.ITEM_BYTES, False
+        return message
 
 
 class _Peer(NamedTuple):
     pid: int
     uid: int
     gid: int
+    groups: frozenset[int] = frozenset()
+
+
+class _UserRoom(NamedTuple):
+    """The `AnswerMemory` of a user's request, which also waits for the user's turn."""
+
+    outbox: ControlOutbox
+    share: ConnectionShare
+
+    async def wait_to_produce(self) -> None:
+        await self.share.wait_turn()
+        await self.outbox.wait_to_produce()
+
+    def holding(self, size: int) -> contextlib.AbstractContextManager[None]:
+        return self.outbox.holding(size)
 
 
 class _Connection:
@@ -273,8 +383,11 @@ class _Connection:
         hello: protocol.ControlHello,
         peer: _Peer,
         budget: UnreadBudget,
-        place: _Slot,
+        place: _Slot | None,
+        share: ConnectionShare | None,
     ) -> None:
+        self._share = share
+        self._requests_max = CONTROL_REQUESTS_MAX if share is None else shares.REQUESTS_MAX
         self.client, self.peer, self._features = hello.client, peer, hello.features
         self._budget, self._place = budget, place
         self._frames, self._commands = frames, commands
@@ -286,9 +399,9 @@ class _Connection:
 
     async def run(self, feeds: SharedFeeds, notices: LeaderNotices) -> None:
         """Serves the client until it leaves, then cancels its requests. Raises ProtocolError for a bad
-        message.
+        message, and Overloaded for one that its user has no memory left for.
         """
-        broken: errors.ProtocolError | None = None
+        broken: errors.AspenError | None = None
         async with trio.open_nursery() as nursery:
             self._followers = ConnectionSubscriptions(
                 feeds, self.outbox, nursery, partial(self._end_follower, nursery)
@@ -299,7 +412,7 @@ class _Connection:
                 nursery.start_soon(notices.send, self.outbox)
             try:
                 await self._read(nursery)
-            except errors.ProtocolError as error:
+            except (errors.ProtocolError, errors.Overloaded) as error:
                 broken = error
             except trio.BrokenResourceError:
                 pass
@@ -327,11 +440,11 @@ class _Connection:
             if message is None:
                 return
             if type(message.get("cancel")) is not int:
-                if self.outbox.waiting_count >= CONTROL_REQUESTS_MAX:
+                if self.outbox.waiting_count >= self._requests_max:
                     # A finished request no longer counts, but its answer stays in memory until it is sent.
                     await self.outbox.wait_room()
                 if self._is_full:
-                    overloaded = errors.Overloaded(f"{CONTROL_REQUESTS_MAX} requests are under way here")
+                    overloaded = errors.Overloaded(f"{self._requests_max} requests are under way here")
                     await self._answer(self._new_request(message), None, overloaded)
                     continue
             self._take(nursery, message)
@@ -341,7 +454,11 @@ class _Connection:
 
         Returns None at the end of the connection, or if a spare connection is idle.
         """
-        while self._place.is_spare:
+        if self._share is not None:
+            message = await self._frames.receive()
+            await self._share.wait_turn()
+            return message
+        while self._place is not None and self._place.is_spare:
             with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
                 return await self._frames.receive()
             if not self._running and not self._fast_paths.running and not self.outbox.is_busy:
@@ -351,7 +468,7 @@ class _Connection:
     @property
     def _is_full(self) -> bool:
         count = len(self._running) + len(self._followers) + len(self._fast_paths.running)
-        return count >= CONTROL_REQUESTS_MAX
+        return count >= self._requests_max
 
     def _take_at_once(self, nursery: trio.Nursery, message: protocol.Message) -> bool:
         if not self._accepted.is_set() or self.outbox.is_busy or self._is_full:
@@ -366,7 +483,10 @@ class _Connection:
             return
         request = self._new_request(message)
         command = self._commands.get(request.method)
-        if not (command and command.fast_path and self._fast_paths.start(request, command.fast_path)):
+        if self._share is not None:
+            self._accepted = trio.Event()
+            nursery.start_soon(self._run_counted, self._share, self._frames.claim(), request, command)
+        elif not (command and command.fast_path and self._fast_paths.start(request, command.fast_path)):
             self._accepted = trio.Event()
             nursery.start_soon(self._run, request, command, self._accepted.set)
         elif not command.fast_path_keeps_order:
@@ -387,6 +507,15 @@ class _Connection:
         elif number in self._followers:
             self._followers.remove(number)
             self._end_follower(nursery, number, errors.Closed("cancelled"))
+
+    async def _run_counted(
+        self, share: ConnectionShare, cost: int, request: protocol.ControlRequest, command: Command | None
+    ) -> None:
+        try:
+            await self._run(request, command, self._accepted.set)
+        finally:
+            request.params.clear()  # a subscription may keep its call
+            share.release(cost)
 
     async def _run(
         self, request: protocol.ControlRequest, command: Command | None, accepted: Callable[[], None]
@@ -423,12 +552,17 @@ class _Connection:
             await trio.lowlevel.checkpoint()  # other tasks get their turn between two pages
 
         try:
+            if command is None and self._share is not None:
+                raise errors.AccessDenied(
+                    f"only root and the daemon's user may ask for {request.method!r:.60}"
+                )
             if command is None:
                 raise errors.NotSupported(f"this daemon has no control method {request.method!r}")
-            if command.lasting:
+            if command.lasting and self._place is not None:
                 self._place.require_regular()
-            pid, uid, gid = self.peer
-            call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, self.outbox)
+            pid, uid, gid, groups = self.peer
+            room = self.outbox if self._share is None else _UserRoom(self.outbox, self._share)
+            call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, room, groups)
             return await command.handler(call), None
         except errors.AspenError as error:
             return None, error
@@ -456,20 +590,23 @@ class _Connection:
 
 
 def _peer(stream: trio.SocketStream) -> _Peer:
-    """Returns the client's credentials (SO_PEERCRED). Raises AccessDenied unless it is root or the daemon's
-    user.
-    """
+    """Returns the client's credentials (SO_PEERCRED)."""
     credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    peer = _Peer(*struct.unpack("3i", credentials))
-    if peer.uid not in (0, os.geteuid()):
-        raise errors.AccessDenied(
-            f"only root and uid {os.geteuid()}, which runs the daemon, may control it; you are uid {peer.uid}"
-        )
-    return peer
+    return _Peer(*struct.unpack("iII", credentials))
 
 
-def listen(path: str) -> tuple[socket.socket, int]:
-    """Returns a listening socket at `path`, with mode 0600 from the start, and its inode number.
+def _peer_groups(stream: trio.SocketStream) -> frozenset[int]:
+    """Returns the client's supplementary groups (SO_PEERGROUPS). Python's getsockopt holds only 256."""
+    groups = (ctypes.c_uint32 * _GROUPS_MAX)()
+    size = ctypes.c_uint32(ctypes.sizeof(groups))
+    fd = stream.socket.fileno()
+    if ctypes.CDLL(None).getsockopt(fd, socket.SOL_SOCKET, _SO_PEERGROUPS, groups, ctypes.byref(size)):
+        raise errors.AccessDenied("the kernel does not name your groups")
+    return frozenset(groups[: size.value // ctypes.sizeof(ctypes.c_uint32)])
+
+
+def listen(path: str, mode: int = 0o600) -> tuple[socket.socket, int]:
+    """Returns a listening socket at `path`, with `mode` from the start, and its inode number.
 
     It is bound under another name and renamed, which atomically replaces a socket that a killed daemon left.
     """
@@ -485,7 +622,7 @@ def listen(path: str) -> tuple[socket.socket, int]:
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listening.bind(fresh)
-        os.chmod(fresh, 0o600)  # nobody can connect before listen()
+        os.chmod(fresh, mode)  # nobody can connect before listen()
         listening.listen(CONTROL_CONNECTIONS_MAX)  # all of them come back at once after a restart
         os.rename(fresh, path)
         return listening, os.stat(path).st_ino

@@ -44,6 +44,7 @@ from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.trees import Trees
+from aspenfs.daemon.users_socket import UsersSocket, mount_view
 from aspenfs.features import records
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
@@ -209,6 +210,7 @@ class Node:
                 cluster=f"{options.name}/{store.identity.cluster_id.hex()}",
                 release=installed.release(),
                 view=cluster.view,
+                users=mount_view(options),
             ),
             filesystem,
         )
@@ -263,6 +265,8 @@ class Node:
                 await self.trees.begin()
                 if not opens_early:
                     await serve_control()
+                users = UsersSocket(options, self.directory, takeover)
+                await nursery.start(users.serve, control)
                 log.info("state is open revision=%d", self.store.revision)
                 if options.subtree != "/":
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
@@ -315,6 +319,7 @@ class Node:
                         await self._finish(hands_over=False)
                 if stays:
                     await self._finish(hands_over=True)
+                    users.hand_over()
                 nursery.cancel_scope.cancel()
         finally:
             try:

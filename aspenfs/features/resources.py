@@ -9,6 +9,7 @@ from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features.files.core.volume import Tasks, Volume
+from aspenfs.host.local_user import MountView
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks
 from aspenfs.vfs.filesystem import FileSystem
@@ -75,6 +76,7 @@ class Resources:
     release: str = ""  # that this node runs
     # Leader and members, as this node sees them.
     view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {})
+    users: MountView | None = None  # None: other users get no socket
 
     def part(self, kind: type[T]) -> T:
         """Returns the tree or service of a required feature, by its class. Raises LookupError."""

@@ -21,6 +21,7 @@ CHANGED_AT = b"\x00r"
 LEVEL = b"\x00v"
 
 KEYS = b"k/"  # the keyspace of the users' keys
+LEASE_OWNERS = b"l/"  # rows that name the local user who has granted a lease
 HISTORY_KEYSPACES = frozenset((KEYS, b"c/", b"t/"))  # every version is kept until compaction
 
 _END_OF_KEY = b"\x00\x00"

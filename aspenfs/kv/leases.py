@@ -72,9 +72,13 @@ def attached(state: State, lease: int) -> Iterator[bytes]:
 
 
 def is_of_user(state: State, lease: int) -> bool:
-    """Whether a lease belongs to a user. A daemon's own leases have a key outside `k/`."""
+    """Whether a lease belongs to a user. A daemon's own leases have a key outside `k/` and `l/`."""
     prefix = keys.attached_prefix(lease)
-    outside = (prefix, prefix + keys.KEYS), (prefix + prefix_end(keys.KEYS), prefix_end(prefix))
+    outside = (
+        (prefix, prefix + keys.KEYS),
+        (prefix + prefix_end(keys.KEYS), prefix + keys.LEASE_OWNERS),
+        (prefix + prefix_end(keys.LEASE_OWNERS), prefix_end(prefix)),
+    )
     return all(next(iter(state.items(start, end)), None) is None for start, end in outside)
 
 

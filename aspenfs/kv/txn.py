@@ -197,13 +197,20 @@ def _visible(state: State, after: Known, start: bytes, end: bytes) -> Iterator[t
 
 def _holds(state: State, compare: Compare) -> bool:
     """Evaluates a compare with any target except EXISTS, which `run` handles inline."""
-    target, operator, key, operand = compare
+    target, _, key, operand = compare
     if target == types.RANGE_EMPTY:
         start = max(key, USER_START)
         return bool(operand and start >= operand) or next(state.items(start, operand), None) is None
-    record = state.get(key)
+    return holds_for(state.get(key), compare)
+
+
+def holds_for(record: Record | None, compare: Compare) -> bool:
+    """Evaluates a compare of one key on that key's record."""
+    target, operator, _, operand = compare
     found: Any
-    if target == types.CREATE_REVISION:
+    if target == EXISTS:
+        found = record is not None
+    elif target == types.CREATE_REVISION:
         found = record.create_revision if record is not None else 0
     elif target == types.MOD_REVISION:
         found = record.mod_revision if record is not None else 0

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.fuse import mounts
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.paths import StateDirectory, users_socket
 from tests.mount.forking import forked
 
 DYING_S = 5.0  # for a killed daemon to end by itself
@@ -157,6 +157,7 @@ class Mount:
             subprocess.run(
                 ["umount", "-l", str(self.mountpoint)], check=False, capture_output=True, timeout=30
             )
+        users_socket(self.state, os.geteuid()).unlink(missing_ok=True)  # a killed daemon leaves it
         shutil.rmtree(self.base)
 
     # --- looking ---

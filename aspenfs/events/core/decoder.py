@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.host.local_user import LocalUser
 from aspenfs.kv.journal import JournalEntry
 
 
@@ -15,6 +16,9 @@ class EventDecoder(NamedTuple):
 
     The types and subjects of its events begin with one of `types` and `subjects`, so followers of other
     events can skip it. `forget` frees its caches when nobody reads events.
+
+    `shows` returns whether a local user, who follows a prefix of subjects, may see one of its events. Without
+    it, only root and the daemon's user see them.
     """
 
     rows: tuple[bytes, ...]
@@ -22,3 +26,4 @@ class EventDecoder(NamedTuple):
     subjects: tuple[str, ...]
     decode: Callable[[JournalEntry], Awaitable[Sequence[StreamEvent]]]
     forget: Callable[[], None] = lambda: None
+    shows: Callable[[LocalUser, str, StreamEvent], bool] | None = None

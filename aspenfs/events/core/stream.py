@@ -18,6 +18,7 @@ from aspenfs.events.core.cluster_events import VIEW, ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
+from aspenfs.host.local_user import LocalUser
 from aspenfs.kv import journal
 from aspenfs.kv.journal import HEAD, JournalEntry
 from aspenfs.kv.store import Store
@@ -163,6 +164,16 @@ class EventStream:
     def areas(self, selection: EventSelection) -> list[str]:
         """Returns the type prefixes, such as "kv.", of the decoders that `selection` needs."""
         return [area for decoder in self._needed(selection) for area in decoder.types]
+
+    def has_events_for_users(self, selection: EventSelection) -> bool:
+        return any(decoder.shows for decoder in self._needed(selection))
+
+    def shows(self, user: LocalUser, selection: EventSelection, event: StreamEvent) -> bool:
+        """Returns whether a local user may see an event of `selection`. Raises Compacted."""
+        return any(
+            one.shows and event.type.startswith(one.types) and one.shows(user, selection.prefix, event)
+            for one in self._decoders
+        )
 
     def _needed(self, selection: EventSelection) -> list[EventDecoder]:
         return [one for one in self._decoders if selection.may_match(one.types, one.subjects)]

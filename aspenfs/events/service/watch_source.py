@@ -7,13 +7,14 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.control.command import Cursor
+from aspenfs.control.command import Call, Cursor
 from aspenfs.events.core import kv_events
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventPage, EventStream
 from aspenfs.events.service.idle_watchers import REPORT_S, IdleWatchers
 from aspenfs.kv.types import prefix_end
+from aspenfs.limits import CONTROL_PROGRESS_SECONDS
 
 _REPORT_S_MIN: Final = 1.0
 
@@ -63,6 +64,40 @@ class EventSource:
         """Returns the next events without waiting. Raises Compacted."""
         self._committed = await self._stream.store.committed(0)
         return await self._stream.read(position, self._wanted)
+
+
+class UserEventSource:
+    """The source of events for a local user, who gets no item for a hidden event.
+
+    Progress is reported by the clock, so that it does not tell of hidden events either.
+    """
+
+    def __init__(self, source: EventSource, stream: EventStream, wanted: EventSelection, call: Call) -> None:
+        self._source, self._stream, self._wanted = source, stream, wanted
+        self._user, self._wait_turn = call.user, call.wait_room
+        self.selection = call.user, source.selection
+
+    async def wait(self, position: Cursor) -> Cursor:
+        start = position
+        while position == start:
+            with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
+                while True:
+                    position = await self._source.wait(position)
+                    await self._wait_turn()
+                    page = await self._source.page(StreamPosition(*position))
+                    await self._wait_turn()
+                    if shown := self._shown(page):
+                        return shown[0].revision, shown[0].ordinal
+                    position = page.following
+        return position
+
+    async def read(self, position: Cursor) -> list[tuple[object, Cursor]]:
+        start = StreamPosition(*position)
+        shown = self._shown(await self._source.page(start))
+        return [(item(event.following, event), event.following) for event in shown] or [(item(start), start)]
+
+    def _shown(self, page: EventPage) -> list[StreamEvent]:
+        return [event for event in page.events if self._stream.shows(self._user, self._wanted, event)]
 
 
 def _items(page: EventPage) -> Iterator[tuple[object, Cursor]]:

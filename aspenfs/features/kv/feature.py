@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.record import Feature
@@ -10,11 +11,11 @@ from aspenfs.features.record import Feature
 if TYPE_CHECKING:
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
+    from aspenfs.features.kv.tree.tree import KVTree
     from aspenfs.features.resources import Resources
-    from aspenfs.vfs.tree import Tree
 
 
-def _make(resources: Resources) -> Tree:
+def _make(resources: Resources) -> KVTree:
     from aspenfs.features.files.tree.tree import FilesTree
     from aspenfs.features.kv.tree.tree import KVTree
 
@@ -26,19 +27,23 @@ def _make(resources: Resources) -> Tree:
         resources.usage,
         resources.mount,
         resources.part(FilesTree).locks,
+        resources.users,
     )
 
 
-def _control(resources: Resources, tree: Tree) -> Mapping[str, Command]:
+def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
     from aspenfs.features.kv.service.rpc import kv_commands
+    from aspenfs.features.kv.service.user_rpc import with_users
 
-    return kv_commands(resources.store, resources.clock)
+    commands = kv_commands(resources.store, resources.clock)
+    return commands if tree.rights is None else with_users(commands, tree.rights)
 
 
-def _events(resources: Resources, tree: Tree) -> EventDecoder:
+def _events(resources: Resources, tree: KVTree) -> EventDecoder:
     from aspenfs.events.core.kv_events import DECODER
+    from aspenfs.features.kv.service.user_rpc import shows_event
 
-    return DECODER
+    return DECODER if tree.rights is None else DECODER._replace(shows=partial(shows_event, tree.rights))
 
 
 FEATURE: Final = Feature(

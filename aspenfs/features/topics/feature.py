@@ -51,8 +51,9 @@ def _essential() -> Sequence[bytes]:
 
 def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
     from aspenfs.features.topics.service.rpc import topic_commands
+    from aspenfs.features.topics.service.user_rpc import with_users
 
-    return topic_commands(tree.topics)
+    return with_users(topic_commands(tree.topics), tree)
 
 
 def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:

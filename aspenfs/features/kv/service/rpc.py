@@ -53,7 +53,7 @@ WireRecord = list[Any]
 
 
 def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
-    keys, leases = _Keys(store, clock), _Leases(store)
+    keys, leases = KeyMethods(store, clock), _Leases(store)
     return {
         "kv.range": Command(keys.range),
         "kv.txn": Command(keys.txn, ordered=True, fast_path=keys.start_txn),
@@ -70,15 +70,15 @@ def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
 # --- checking of parameters ---
 
 
-def _param(params: Mapping[str, Any], name: str, kind: type[T], default: T | None = None) -> T:
+def param(params: Mapping[str, Any], name: str, kind: type[T], default: T | None = None) -> T:
     value = params.get(name, default)
     if type(value) is not kind:
         raise errors.InvalidArgument(f"{name} must be {kind.__name__}, not {type(value).__name__}")
     return value
 
 
-def _int_param(params: Mapping[str, Any], name: str, default: int | None = None) -> int:
-    value = _param(params, name, int, default)
+def int_param(params: Mapping[str, Any], name: str, default: int | None = None) -> int:
+    value = param(params, name, int, default)
     if not 0 <= value <= NUMBER_MAX:
         raise errors.InvalidArgument(f"{name} must be 0 to {NUMBER_MAX}, not {value}")
     return value
@@ -89,58 +89,58 @@ def _key(params: Mapping[str, Any]) -> bytes:
 
     The store refuses an empty key itself, but would include the prefix `k/` in the length that it reports.
     """
-    key = _param(params, "key", bytes)
+    key = param(params, "key", bytes)
     if len(key) > KEY_BYTES_MAX:
         raise errors.InvalidArgument(f"a key of {len(key)} bytes; the most is {KEY_BYTES_MAX}")
     return KEYS + key
 
 
-def _range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
+def key_range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
     """Returns the store's range [start, end) for a request. An empty `end` stands for the end of the user
     keys.
     """
     if "key" in params:  # `aspen kv txn` of release 0.1.0 sends it, and would delete every key there is
         raise errors.InvalidArgument("a range has start and end, and no key")
-    start, end = _param(params, "start", bytes, b""), _param(params, "end", bytes, b"")
+    start, end = param(params, "start", bytes, b""), param(params, "end", bytes, b"")
     return KEYS + start, KEYS + end if end else KEYS_END
 
 
 def _compare(body: Any) -> Compare:
     if not isinstance(body, dict):
         raise errors.InvalidArgument("a compare must be a map")
-    target = _param(body, "target", str)
+    target = param(body, "target", str)
     if target == "exists":
         return types.exists(_key(body))
     if target == "absent":
         return types.absent(_key(body))
     if target == "empty":
-        return types.range_empty(*_range(body))
-    operator = _OPERATORS.get(_param(body, "operator", str))
+        return types.range_empty(*key_range(body))
+    operator = _OPERATORS.get(param(body, "operator", str))
     if operator is None:
         raise errors.InvalidArgument(f"operator must be one of {' '.join(_OPERATORS)}")
     if target == "value":
-        return types.compare_value(_key(body), operator, _param(body, "operand", bytes))
+        return types.compare_value(_key(body), operator, param(body, "operand", bytes))
     if target not in _NUMBER_TARGETS:
         raise errors.InvalidArgument(f"target {target!r}: it is exists absent empty value create mod version")
-    return _NUMBER_TARGETS[target](_key(body), operator, _int_param(body, "operand"))
+    return _NUMBER_TARGETS[target](_key(body), operator, int_param(body, "operand"))
 
 
 def _operation(body: Any) -> Operation:
     if not isinstance(body, dict):
         raise errors.InvalidArgument("an operation must be a map")
-    match _param(body, "op", str):
+    match param(body, "op", str):
         case "put":
-            return types.put(_key(body), _param(body, "value", bytes), _int_param(body, "lease", 0))
+            return types.put(_key(body), param(body, "value", bytes), int_param(body, "lease", 0))
         case "append":
-            return types.merge(_key(body), types.append(_param(body, "value", bytes)))
+            return types.merge(_key(body), types.append(param(body, "value", bytes)))
         case "delete":
             return types.delete(_key(body))
         case "delete_range":
-            return types.delete_range(*_range(body))
+            return types.delete_range(*key_range(body))
         case "get":
             return types.get(_key(body))
         case "range":
-            return types.range_(*_range(body), _int_param(body, "limit", 0))
+            return types.range_(*key_range(body), int_param(body, "limit", 0))
         case other:
             raise errors.InvalidArgument(f"op {other!r}; known: put append delete delete_range get range")
 
@@ -156,8 +156,8 @@ def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> 
     return [read(body) for body in bodies]
 
 
-def _dedup(params: Mapping[str, Any], client: bytes) -> Dedup | None:
-    sequence = _int_param(params, "sequence", 0)
+def dedup_of(params: Mapping[str, Any], client: bytes) -> Dedup | None:
+    sequence = int_param(params, "sequence", 0)
     return (client, sequence) if sequence else None
 
 
@@ -196,7 +196,7 @@ def _txn_result(result: TxnResult, responses: list[dict[str, int] | None]) -> di
     return {"revision": result.revision, "succeeded": result.succeeded, "responses": responses}
 
 
-def _pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
+def pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
     """Yields records in their wire form, in lists that fit a frame. It reads no further than the page that it
     yields.
     """
@@ -212,7 +212,7 @@ def _pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[l
         yield page
 
 
-class _Keys:
+class KeyMethods:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store, self._clock = store, clock
 
@@ -223,10 +223,10 @@ class _Keys:
         listing continues with the newest state, and `snapshot` is false.
         """
         params = call.params
-        start, end = _range(params)
-        limit, asked = _int_param(params, "limit", 0), _int_param(params, "revision", 0)
-        keys_only = _param(params, "keys_only", bool, False)
-        sizes_only = _param(params, "sizes_only", bool, False)
+        start, end = key_range(params)
+        limit, asked = int_param(params, "limit", 0), int_param(params, "revision", 0)
+        keys_only = param(params, "keys_only", bool, False)
+        sizes_only = param(params, "sizes_only", bool, False)
         revision = await self._store.barrier()
         if asked > revision:
             raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
@@ -239,7 +239,7 @@ class _Keys:
             await call.wait_room()
             try:
                 at = revision if is_one_revision else None
-                page = next(_pages(self._first(start, end, room, at, keys_only), keys_only=keys_only), None)
+                page = next(pages(self._first(start, end, room, at, keys_only), keys_only=keys_only), None)
             except errors.Compacted:
                 if asked or not count:
                     raise
@@ -278,15 +278,18 @@ class _Keys:
 
         A response is the {count} of records found or keys deleted, or nil.
         """
-        compares, then, else_ = self._transaction(call.params)
+        compares, then, else_ = self.transaction(call.params)
         # What only reads is not remembered: it may be repeated, and its result may be large.
         is_remembered = any(one[0] not in _READS for one in chain(then, else_))
-        dedup = _dedup(call.params, call.client) if is_remembered else None
+        dedup = dedup_of(call.params, call.client) if is_remembered else None
         result = await self._store.txn(compares, then, else_, dedup=dedup)
+        return await self.answer(call, result, then if result.succeeded else else_)
+
+    async def answer(self, call: Call, result: TxnResult, ran: Sequence[Operation]) -> Any:
+        """Waits for the commit of a transaction whose branch `ran`, and answers as `txn` describes."""
         call.accepted()
         await self._store.committed(result.revision)
         responses: list[dict[str, int] | None] = []
-        ran = then if result.succeeded else else_
         read: dict[int, list[KeyRecord]] = {}
         for number, (operation, response) in enumerate(zip(ran, result.responses, strict=True)):
             if operation[0] in _READS:
@@ -297,7 +300,7 @@ class _Keys:
         if read:
             with call.holding(sum(len(key) + len(row.value) for key, row in chain(*read.values()) if row)):
                 for number, found in read.items():
-                    for page in _pages(found):
+                    for page in pages(found):
                         await call.item({"response": number, "records": page})
         return _txn_result(result, responses)
 
@@ -318,15 +321,15 @@ class _Keys:
         if not isinstance(store, NodeStore) or store.alone:
             return False
         try:
-            compares, then, else_ = self._transaction(params)
+            compares, then, else_ = self.transaction(params)
             for operation in then + else_:
                 if operation[0] in _READS:
                     return False
-            return bool(then) and store.start_txn(compares, then, else_, _dedup(params, client), answer)
+            return bool(then) and store.start_txn(compares, then, else_, dedup_of(params, client), answer)
         except errors.AspenError:
             return False
 
-    def _transaction(
+    def transaction(
         self, params: Mapping[str, Any]
     ) -> tuple[list[Compare], list[Operation], list[Operation]]:
         compares = _several(params, "compares", _compare)
@@ -356,7 +359,7 @@ class _Keys:
         retry after a lost reply can skip nothing. Passing `next` as the following `start` avoids scanning the
         deleted keys, whose tombstones remain until the state is written.
         """
-        start, end = _range(call.params)
+        start, end = key_range(call.params)
         await self._store.barrier()
         first, stop, size = start, start, 0
         for key, record in islice(self._store.scan(start, end), CONTROL_DELETE_KEYS):
@@ -364,7 +367,7 @@ class _Keys:
             if size >= CONTROL_DELETE_BYTES:
                 break
         began = self._store.revision
-        dedup = _dedup(call.params, call.client)
+        dedup = dedup_of(call.params, call.client)
         result = await self._store.txn([], [types.delete_range(first, stop)], dedup=dedup)
         call.accepted()
         await self._store.committed(result.revision)
@@ -382,7 +385,7 @@ class _Keys:
         """Discards the history below `revision`, or all of it for 0. Returns {revision}, the oldest
         one left.
         """
-        store, revision = self._store, _int_param(call.params, "revision", 0)
+        store, revision = self._store, int_param(call.params, "revision", 0)
         newest = await store.barrier()
         if revision > newest:
             raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
@@ -405,9 +408,9 @@ class _Keys:
         without events report that nothing has changed up to their revision. The watch ends with Lagged or
         Compacted, or by being cancelled.
         """
-        start, end = _range(call.params)
-        begin = _int_param(call.params, "from_revision", 0)
-        reports = _param(call.params, "progress", bool, False)
+        start, end = key_range(call.params)
+        begin = int_param(call.params, "from_revision", 0)
+        reports = param(call.params, "progress", bool, False)
         if not begin:
             begin = await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
@@ -442,7 +445,7 @@ class _Changes:
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
         is_quiet = True
         for revision, events in iter(batches.poll, None):
-            for page in _pages((event.key, event.record) for event in islice(events, sent, None)):
+            for page in pages((event.key, event.record) for event in islice(events, sent, None)):
                 sent += len(page)
                 is_last = sent == len(events)
                 following = (revision + 1, 0) if is_last else (revision, sent)
@@ -475,20 +478,20 @@ class _Leases:
         """Grants a lease and returns {lease, ttl_ms}. The client chooses the id, so that it can retry after a
         lost reply.
         """
-        ttl_ms = _int_param(call.params, "ttl_ms")
-        lease = await self._store.lease_grant(ttl_ms, _int_param(call.params, "lease", 0))
+        ttl_ms = int_param(call.params, "ttl_ms")
+        lease = await self._store.lease_grant(ttl_ms, int_param(call.params, "lease", 0))
         call.accepted()
         await self._store.committed(self._store.revision)
         return {"lease": lease, "ttl_ms": ttl_ms}
 
     async def keepalive(self, call: Call) -> Any:
-        ttl_ms = await self._store.lease_keepalive(_int_param(call.params, "lease"))
+        ttl_ms = await self._store.lease_keepalive(int_param(call.params, "lease"))
         call.accepted()
         await self._store.committed(self._store.revision)
         return {"ttl_ms": ttl_ms}
 
     async def revoke(self, call: Call) -> Any:
-        await self._store.lease_revoke(_int_param(call.params, "lease"))
+        await self._store.lease_revoke(int_param(call.params, "lease"))
         call.accepted()
         await self._store.committed(self._store.revision)
         return {}

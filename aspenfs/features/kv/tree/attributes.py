@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.host.local_user import Ownership
 from aspenfs.kv.types import (
     Attributes,
     Operation,
@@ -81,21 +82,36 @@ def times(record: Record) -> tuple[int, int, int]:
     return int_attribute(attributes, ATIME, mtime), mtime, int_attribute(attributes, CTIME, mtime)
 
 
-def file_attr(ino: int, record: Record, uid: int, gid: int, nlink: int = 1) -> Attr:
-    """Returns the stat(2) attributes of a key. `uid` and `gid` apply if the key has no owner."""
-    attributes = record.attributes
-    size = len(record.value)
+def file_ownership(attributes: Attributes, uid: int, gid: int) -> Ownership:
+    """Returns the mode and owner of a key. `uid` and `gid` apply if the key has no owner."""
     if TYPE in attributes and attributes[TYPE] == SYMLINK:
         mode = stat.S_IFLNK | 0o777
     else:
         mode = stat.S_IFREG | (int_attribute(attributes, MODE, FILE_MODE) & 0o1777)  # never setuid or setgid
+    return tuple.__new__(
+        Ownership, (mode, int_attribute(attributes, UID, uid), int_attribute(attributes, GID, gid))
+    )
+
+
+def directory_ownership(attributes: Attributes, uid: int, gid: int) -> Ownership:
+    """Returns the mode and owner of a directory whose marker has these attributes."""
+    mode = stat.S_IFDIR | (int_attribute(attributes, MODE, DIRECTORY_MODE) & 0o7777)
+    return tuple.__new__(
+        Ownership, (mode, int_attribute(attributes, UID, uid), int_attribute(attributes, GID, gid))
+    )
+
+
+def file_attr(ino: int, record: Record, uid: int, gid: int, nlink: int = 1) -> Attr:
+    """Returns the stat(2) attributes of a key. `uid` and `gid` apply if the key has no owner."""
+    size = len(record.value)
+    mode, uid, gid = file_ownership(record.attributes, uid, gid)
     atime, mtime, ctime = times(record)
     return Attr(
         ino,
         mode,
         nlink,
-        int_attribute(attributes, UID, uid),
-        int_attribute(attributes, GID, gid),
+        uid,
+        gid,
         0,
         size,
         (size + 511) >> 9,

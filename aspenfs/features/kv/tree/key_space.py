@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import (
-    DIRECTORY_MODE,
     GID,
     MODE,
     MTIME,
     UID,
+    directory_ownership,
     file_attr,
     int_attribute,
     stamp,
@@ -303,13 +303,13 @@ class KeySpace:
             mtime = ctime = inode.changed_ns  # later than whatever was set
         elif inode.changed_ns > mtime and MTIME not in attributes:
             mtime = inode.changed_ns
-        mode = stat.S_IFDIR | (int_attribute(attributes, MODE, DIRECTORY_MODE) & 0o7777)
+        mode, uid, gid = directory_ownership(attributes, self.uid, self.gid)
         return Attr(
             inode.ino,
             mode,
             nlink,
-            int_attribute(attributes, UID, self.uid),
-            int_attribute(attributes, GID, self.gid),
+            uid,
+            gid,
             0,
             0,
             0,

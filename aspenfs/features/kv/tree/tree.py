@@ -24,6 +24,8 @@ from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.open_file import KVFile, edit, truncate
 from aspenfs.features.kv.tree.paths import levels
 from aspenfs.features.kv.tree.rename import follow_renames, rename
+from aspenfs.features.kv.tree.rights import KeyRights
+from aspenfs.host.local_user import MountView
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
@@ -65,13 +67,15 @@ class KVTree(Tree):
         usage: Callable[[], Usage] | None = None,
         mount: Mount | None = None,
         locks: Locks | None = None,
+        view: MountView | None = None,
     ) -> None:
         """Creates the tree. `locks` is the mount's lock manager; without it, flock(2) and fcntl(2) are
-        refused.
+        refused. `view` is given if other users reach the keys on their socket.
         """
         self._opening: list[int] = []  # inodes that a waiting `create` will return, so they are not forgotten
         self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
+        self.rights = None if view is None else KeyRights(self.space, view)
 
     @property
     def origin(self) -> object:
@@ -343,6 +347,8 @@ class KVTree(Tree):
 
     def replaced(self) -> None:
         self.space.changes += 1
+        if self.rights is not None:
+            self.rights.forget()
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         return invalidations(self.space, event)

@@ -15,12 +15,14 @@ from aspenfs.events.core.maintenance import JournalMaintenance
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
-from aspenfs.events.service.watch_source import EventSource, item
+from aspenfs.events.service.watch_source import EventSource, UserEventSource, item
 from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import repeat
+from aspenfs.limits import KEY_BYTES_MAX
 
 _TURN_S: Final = 0.5
 _HURRIED_TURN_S: Final = 0.05
+_USER_TYPES_CHARS_MAX: Final = 512  # each pattern is compiled
 _NUMBER_MAX: Final = 2**63 - 1
 
 
@@ -69,7 +71,20 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
             EventSource(stream, idle, selection, now.revision - 1), position, stream.leave
         )
 
-    return {"events.watch": Command(watch, lasting=True)}
+    async def watch_as_user(call: Call) -> ItemSubscription:
+        types = call.params.get("types")
+        if isinstance(types, list) and len(str(types)) > _USER_TYPES_CHARS_MAX:
+            raise errors.InvalidArgument(f"the types may have {_USER_TYPES_CHARS_MAX} characters in all")
+        selection = _selection(call.params)
+        if len(selection.prefix) > 4 * KEY_BYTES_MAX:  # an escaped byte has four characters
+            raise errors.NameTooLong("the prefix is longer than any key")
+        if not stream.has_events_for_users(selection):
+            raise errors.AccessDenied("only root and the daemon's user can watch more than the events of kv/")
+        source, position, ended = await watch(call)
+        assert isinstance(source, EventSource)
+        return ItemSubscription(UserEventSource(source, stream, selection, call), position, ended)
+
+    return {"events.watch": Command(watch, lasting=True, for_users=watch_as_user)}
 
 
 def _selection(params: Mapping[str, Any]) -> EventSelection:

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
@@ -20,6 +20,7 @@ from aspenfs.features.topics.tree.layout import ACCESS, FIXED, TopicPath, TopicP
 from aspenfs.features.topics.tree.line_files import LineFile
 from aspenfs.features.topics.tree.message_files import NextFile, PayloadFile, ReceiveFile
 from aspenfs.features.topics.tree.stream_file import TopicStreamFiles
+from aspenfs.host.local_user import LocalUser, Ownership
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.permissions import in_group
@@ -82,13 +83,17 @@ class TopicsTree(Tree):
                 )
         raise errors.NotFound(name)
 
-    def _attr(self, place: TopicPath) -> Attr:
+    def _mode(self, place: TopicPath) -> int:
         mode, shared, act = ACCESS[place.kind]
-        owner, size, time_ns = (self._resources.uid, self._resources.gid), 0, self._mounted_ns
         if place.topic:
             settings = place.find(self.topics).settings
             if settings.publishers if act == "publish" else settings.consumers:
                 mode |= shared
+        return mode
+
+    def _attr(self, place: TopicPath) -> Attr:
+        mode = self._mode(place)
+        owner, size, time_ns = (self._resources.uid, self._resources.gid), 0, self._mounted_ns
         if place.group:
             self.topics.group(place.topic, place.group)
         match place.kind:
@@ -175,11 +180,29 @@ class TopicsTree(Tree):
         return caller.uid in (0, self._resources.uid)
 
     def _admit(self, place: TopicPath, caller: Caller) -> None:
+        self._check_lists(place, caller.uid, lambda gid: in_group(caller, gid))
+
+    def _check_lists(self, place: TopicPath, uid: int, is_member: Callable[[int], bool]) -> None:
         settings, act = place.find(self.topics).settings, ACCESS[place.kind].act
-        if act is None or self._is_operator(caller):
+        if act is None or uid in (0, self._resources.uid):
             return
-        if not settings.allows(act, caller.uid, lambda gid: in_group(caller, gid)):
-            raise errors.AccessDenied(f"uid {caller.uid} may not {act} in topic {place.topic}")
+        if not settings.allows(act, uid, is_member):
+            raise errors.AccessDenied(f"uid {uid} may not {act} in topic {place.topic}")
+
+    def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind) -> None:
+        """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if
+        `topic` is empty. Raises NotFound if there is no such topic.
+        """
+        view, owner = self._resources.users, (self._resources.uid, self._resources.gid)
+        root = Ownership(ACCESS[TopicPathKind.ROOT].mode, *owner)
+        if view is None or not view.allows(user, os.X_OK if topic else os.X_OK | os.R_OK, root):
+            raise errors.AccessDenied(f"uid {user.uid} may not use topics/")
+        if topic:
+            place = TopicPath(kind, topic, self.topics.topic(topic).id)
+            self._check_lists(place, user.uid, user.groups.__contains__)
+            wanted = os.W_OK if ACCESS[kind].mode & stat.S_IWUSR else os.R_OK
+            if not view.allows(user, wanted, Ownership(self._mode(place), *owner)):
+                raise errors.AccessDenied(f"the options of the mount close topic {topic} to uid {user.uid}")
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         place = self._inodes.item(ino)

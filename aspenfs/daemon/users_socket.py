@@ -1,0 +1,120 @@
+"""Opens the socket on which users other than root and the daemon's reach keys, events and topics.
+
+It exists only if the mount lets other users in, and admits only those who can reach the mountpoint. The
+protocol is the control socket's; each feature checks the rights to its own methods.
+"""
+
+import contextlib
+import errno
+import logging
+import os
+import socket
+import stat
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control import server
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.features.files.core import acl
+from aspenfs.features.resources import Succession
+from aspenfs.host.local_user import LocalUser, MountView
+from aspenfs.host.paths import StateDirectory, users_socket
+
+log = logging.getLogger(__name__)
+
+_DESCRIPTOR: Final = "users socket"
+_THREADS_MAX: Final = 2  # that look at the directories above the mountpoint, which may be slow
+
+
+def mount_view(options: MountOptions) -> MountView | None:
+    """Returns how the mount shows its files to other users, or None if they get no socket."""
+    if not options.allow_other or options.subtree != "/":
+        return None
+    return MountView(options.read_only, options.uid, options.gid, options.umask or 0)
+
+
+class UsersSocket:
+    """The listening socket. A successor inherits it, so clients wait in its queue during a restart."""
+
+    def __init__(
+        self, options: MountOptions, directory: StateDirectory, succession: Succession | None
+    ) -> None:
+        self._options, self._succession = options, succession
+        self._path = users_socket(directory.path, os.geteuid())
+        self._listening: socket.socket | None = None
+        self._is_left = False
+        self._threads = trio.CapacityLimiter(_THREADS_MAX)
+
+    async def serve(
+        self, control: server.ControlServer, *, task_status: Any = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serves until cancelled. If the socket cannot be made, the node runs without it."""
+        try:
+            self._listening = None if mount_view(self._options) is None else self._open()
+        except (OSError, errors.AspenError) as error:
+            log.info("other users get no socket: %s", error)
+        task_status.started()
+        if self._listening is not None:
+            try:
+                await control.serve_users(self._listening, self._admit)
+            finally:
+                if not self._is_left:
+                    with contextlib.suppress(OSError):
+                        self._path.unlink()
+
+    def hand_over(self) -> None:
+        if self._listening is not None and self._succession is not None:
+            self._succession.leave(_DESCRIPTOR, self._listening.fileno())
+            self._is_left = True
+
+    def _open(self) -> socket.socket:
+        if self._succession is not None and (inherited := self._succession.take(_DESCRIPTOR)) is not None:
+            listening = socket.socket(fileno=inherited)
+            if self._path.exists():
+                return listening
+            listening.close()  # a successor that failed has removed its name
+        above = self._path.parent
+        with contextlib.suppress(FileExistsError):
+            above.mkdir(0o755)
+        found = above.lstat()
+        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:
+            raise errors.AccessDenied(f"{above} must be a directory that only uid {os.geteuid()} can change")
+        above.chmod(0o755)  # whatever the umask
+        return server.listen(str(self._path), 0o666)[0]
+
+    async def _admit(self, user: LocalUser) -> None:
+        """Raises AccessDenied unless the user may search each directory above the mountpoint."""
+        above = Path(self._options.mountpoint).parents
+        if not await trio.to_thread.run_sync(
+            lambda: all(_may_search(user, path) for path in above),
+            abandon_on_cancel=True,
+            limiter=self._threads,
+        ):
+            raise errors.AccessDenied(f"uid {user.uid} cannot reach this node's mountpoint")
+
+
+def _may_search(user: LocalUser, path: Path) -> bool:
+    """Whether a directory of the host lets the user pass, by its mode or its ACL (acl(5))."""
+    try:
+        found = path.stat()
+    except OSError:
+        return False
+    try:
+        entries = acl.parse(os.getxattr(path, acl.ACCESS))
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+            return False
+        entries = []
+    if user.uid not in (0, found.st_uid):
+        matching = [one for one in entries if (one.tag, one.id) == (acl.USER, user.uid)] or [
+            one
+            for one in entries
+            if (one.tag == acl.GROUP and one.id in user.groups)
+            or (one.tag == acl.GROUP_OBJ and found.st_gid in user.groups)
+        ]
+        if matching:  # the group's bits of the mode are the ACL's mask
+            return any(one.permissions & found.st_mode >> 3 & os.X_OK for one in matching)
+    return user.may(os.X_OK, found.st_mode, found.st_uid, found.st_gid)

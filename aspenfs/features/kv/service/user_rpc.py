@@ -1,0 +1,258 @@
+"""The methods `kv.*` of the users' socket. They take and return what those of `rpc.py` do, within the rights
+of the user who asks (`tree/rights.py`).
+
+A range or watch leaves out the keys that its user cannot read, and sends nothing in their place: an empty
+page would reveal their names to a search by halving the range.
+"""
+
+import base64
+import hashlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
+from aspenfs.control.protocol import CLIENT_ID_BYTES
+from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.events.core.kv_events import key_prefix
+from aspenfs.features.kv.service import rpc
+from aspenfs.features.kv.service.user_leases import NO_LEASE, UserLeases
+from aspenfs.features.kv.service.user_txn import READ_BYTES_MAX, UserTransaction
+from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
+from aspenfs.host.local_user import LocalUser
+from aspenfs.kv import types
+from aspenfs.kv.keys import KEYS, LEASE_OWNERS
+from aspenfs.kv.retry import Retry
+from aspenfs.kv.types import Batch, Compare, Operation, TxnResult
+from aspenfs.limits import CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS, STORE_KEY_BYTES_MAX
+
+_DELETE_KEYS: Final = 32  # in one step of a deletion by prefix
+_EVENTS_PER_TURN: Final = 256  # that a watch judges before other tasks run
+_NO_KEY: Final = LEASE_OWNERS + b"-"
+# The first operation of a proposal. Its response, None or 0, tells a repeated request which branch had run.
+_THEN, _ELSE = types.get(_NO_KEY), types.delete(_NO_KEY)
+# Runs if a guard fails. It raises LeaseNotFound, and an error is not remembered as the request's result.
+_ABORT: Final = types.put(_NO_KEY + b"-", b"", NO_LEASE)
+
+
+def with_users(commands: Mapping[str, Command], rights: KeyRights) -> dict[str, Command]:
+    """Returns `commands` with the handlers for the users' socket. `kv.compact` gets none."""
+    keys, leases = _UserKeys(rights), UserLeases(rights.space.store, rights.view)
+    handlers = {
+        "kv.range": keys.range,
+        "kv.txn": keys.txn,
+        "kv.delete_range": keys.delete_range,
+        "kv.watch": keys.watch,
+        "lease.grant": leases.grant,
+        "lease.keepalive": leases.for_owner(commands["lease.keepalive"].handler),
+        "lease.revoke": leases.for_owner(commands["lease.revoke"].handler),
+        "lease.list": leases.list,
+    }
+    return {name: command._replace(for_users=handlers.get(name)) for name, command in commands.items()}
+
+
+def shows_event(rights: KeyRights, user: LocalUser, prefix: str, event: StreamEvent) -> bool:
+    """Whether a user who follows the subjects with `prefix` may see an event. Raises Compacted if the version
+    of its key is gone, and with it the mode.
+    """
+    if event.type not in ("kv.write", "kv.delete", "kv.expired"):
+        return False
+    text = event.data["key"]
+    key = base64.b64decode(text) if "key_encoding" in event.data else text.encode()
+    start = (key_prefix(prefix) or KEYS)[len(KEYS) :]
+    judge = UserAccess(rights, user, (start, types.prefix_end(start)))
+    revision = event.revision if event.type == "kv.write" else event.revision - 1
+    if not judge.finds(key, revision):
+        return False
+    record = rights.space.store.get(KEYS + key, revision=revision)
+    return record is not None and judge.reads(key, record.attributes, revision)
+
+
+class _Enough(Exception):
+    """A listing has found a readable key beyond its limit."""
+
+
+class _UserKeys:
+    def __init__(self, rights: KeyRights) -> None:
+        self._rights, self._store = rights, rights.space.store
+        self._keys = rpc.KeyMethods(self._store, rights.space.clock)
+
+    async def _open_range(self, call: Call) -> Callable[[], UserAccess]:
+        """Checks the directory or key that a request names. Returns what makes the judge of its keys."""
+        start, end = rpc.key_range(call.params)
+        if max(len(start), len(end)) > STORE_KEY_BYTES_MAX:
+            raise errors.NameTooLong("a bound of a range")
+        keys = start[len(KEYS) :], call.params.get("end", b"")
+        access = partial(UserAccess, self._rights, call.user, keys)
+        await self._store.barrier()
+        access().require_range(keys[0])
+        return access
+
+    async def range(self, call: Call) -> Any:
+        access, limit = await self._open_range(call), rpc.int_param(call.params, "limit", 0)
+        result = {"revision": 0, "count": 0, "more": True, "snapshot": True}
+
+        async def send(item: Any) -> None:
+            judge, revision = access(), item["revision"]
+            shown = [one for one in item["records"] if judge.reads(one[0], one[7], max(revision, one[4]))]
+            page = shown[: limit - result["count"]] if limit else shown
+            result.update(revision=revision, count=result["count"] + len(page))
+            if page:
+                await call.item({"revision": revision, "records": page})
+            if len(page) < len(shown):
+                raise _Enough
+
+        with suppress(_Enough):
+            whole = await self._keys.range(call.changed({**call.params, "limit": 0}, send))
+            return whole | {"count": result["count"]}
+        return result
+
+    async def txn(self, call: Call) -> Any:
+        compares, then, else_ = self._keys.transaction(call.params)
+        result = await self._run(call, compares, then, else_)
+        return await self._keys.answer(call, result, then if result.succeeded else else_)
+
+    async def _run(
+        self, call: Call, compares: Sequence[Compare], then: Sequence[Operation], else_: Sequence[Operation]
+    ) -> TxnResult:
+        """Checks both branches, and runs one. A transaction that only reads does not reach the log."""
+        store, retry = self._store, Retry()
+        # The id includes the uid, so that nobody gets the remembered result of another user.
+        client = hashlib.blake2b(call.uid.to_bytes(4) + call.client, digest_size=CLIENT_ID_BYTES).digest()
+        dedup = rpc.dedup_of(call.params, client)
+        while retry.attempt():
+            await store.barrier()
+            await call.wait_room()
+            checked = UserTransaction(self._rights, call.user)
+            holds = checked.holds(compares)
+            branches = [_ELSE, *checked.branch(else_)], [_THEN, *checked.branch(then)]
+            if all(one[0] == types.GET for one in (*then, *else_)):
+                return TxnResult(store.revision, holds, [store.get(one[1]) for one in branches[holds][1:]])
+            try:
+                result = await store.txn(list(checked.guards), branches[holds], [_ABORT], dedup=dedup)
+            except errors.LeaseNotFound:
+                continue  # if it was the user's lease, the next check reports that
+            if not result.succeeded:
+                raise errors.Conflict(f"a lease has the reserved id {NO_LEASE}")
+            holds = result.responses[0] is None
+            ran = then if holds else else_
+            responses = result.responses[1 : 1 + len(ran)]
+            if len(responses) != len(ran) or not all(map(_answers, ran, responses)):
+                raise errors.InvalidArgument("another transaction has had this sequence number")
+            return TxnResult(result.revision, holds, responses)
+        raise AssertionError("Retry raises Conflict")
+
+    async def delete_range(self, call: Call) -> Any:
+        """Deletes the first keys of a range that the user can find. Raises AccessDenied at one that the user
+        may not delete.
+        """
+        access = await self._open_range(call)
+        position, end = rpc.key_range(call.params)
+        following, began, size = position, self._store.revision, 0
+        found: list[bytes] = []
+        more = True
+        while more and not found:
+            await call.wait_room()
+            page = self._store.range(position, end, limit=CONTROL_PAGE_KEYS, keys_only=True)
+            judge, more = access(), bool(page)
+            for key, _ in page:
+                position = key + b"\0"
+                if judge.finds(key[len(KEYS) :]) and (record := self._store.get(key)):
+                    found.append(key)
+                    size += len(record.value)
+                    if len(found) == _DELETE_KEYS or size > READ_BYTES_MAX // 2:
+                        break
+        if not found:
+            return {"revision": began, "deleted": 0, "more": False, "next": following[len(KEYS) :]}
+        result = await self._run(call, [], [types.delete(key) for key in found], [])
+        call.accepted()
+        await self._store.committed(result.revision)
+        if result.revision > began:  # else it is the remembered result of a repetition
+            following = found[-1] + b"\0"
+        deleted = sum(result.responses)
+        return {"revision": result.revision, "deleted": deleted, "more": True, "next": following[len(KEYS) :]}
+
+    async def watch(self, call: Call) -> Any:
+        begin = rpc.int_param(call.params, "from_revision", 0)
+        reports = rpc.param(call.params, "progress", bool, False)
+        access = await self._open_range(call)
+        begin = begin or await self._store.committed(self._store.revision) + 1
+        await call.item({"revision": begin - 1, "events": [], "last": True})
+        return ItemSubscription(_ReadableChanges(self._rights, call, access, reports=reports), (begin, 0))
+
+
+def _answers(operation: Operation, response: object) -> bool:
+    """Whether a response can be that of an operation."""
+    if operation[0] == types.DELETE:
+        return type(response) is int
+    return response is None or (operation[0] == types.GET and isinstance(response, types.Record))
+
+
+class _ReadableChanges:
+    """Produces the items of one user's `kv.watch`. A position counts the hidden events of a revision too."""
+
+    def __init__(
+        self, rights: KeyRights, call: Call, access: Callable[[], UserAccess], *, reports: bool
+    ) -> None:
+        self._store, self._range = rights.space.store, rpc.key_range(call.params)
+        self._access, self._reports, self._wait_turn = access, reports, call.wait_room
+        self.selection: tuple[LocalUser, bytes, bytes, bool] = (call.user, *self._range, reports)
+
+    async def wait(self, position: Cursor) -> Cursor:
+        if position[1]:
+            return position
+        async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
+            while True:
+                # Progress is reported by the clock, so that it does not tell of hidden changes.
+                due_s = trio.current_time() + (CONTROL_PROGRESS_SECONDS if self._reports else float("inf"))
+                while trio.current_time() < due_s:
+                    batch = None
+                    with trio.move_on_at(due_s):
+                        batch = await batches.next_or_compaction()
+                    if batch is None:
+                        break
+                    if (first := await self._first_shown(batch)) is not None:
+                        return batch.revision, first
+                if self._reports and batches.next_revision > position[0]:
+                    return batches.next_revision, 0
+
+    async def _first_shown(self, batch: Batch) -> int | None:
+        for first in range(0, len(batch.events), _EVENTS_PER_TURN):
+            await self._wait_turn()
+            judge = self._access()
+            for number, event in enumerate(batch.events[first : first + _EVENTS_PER_TURN], first):
+                if judge.sees(event, batch.revision):
+                    return number
+        return None
+
+    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        return self._items(*position)
+
+    def _items(self, first: int, passed: int) -> Iterator[tuple[object, Cursor]]:
+        batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
+        judge, is_quiet, judged = self._access(), True, 0
+        while judged < _EVENTS_PER_TURN and (batch := batches.poll()) is not None:
+            revision, events = batch
+            part = list(islice(enumerate(events), passed, passed + _EVENTS_PER_TURN))
+            shown = [(number, event) for number, event in part if judge.sees(event, revision)]
+            judged += len(part)
+            is_rest, sent = passed + len(part) == len(events), 0
+            # A revision that was begun must end, also if the rest of it is hidden.
+            pages = (
+                rpc.pages((event.key, event.record) for _, event in shown) if shown else [[]][: passed > 0]
+            )
+            for page in pages:
+                sent += len(page)
+                is_last = is_rest and sent == len(shown)
+                following = shown[sent][0] if sent < len(shown) else passed + len(part)
+                item = {"revision": revision, "events": page, "last": is_last}
+                yield item, (revision + 1, 0) if is_last else (revision, following)
+                is_quiet = False
+            passed = 0
+        if is_quiet and self._reports:
+            yield {"revision": first - 1, "events": [], "last": True}, (first, 0)

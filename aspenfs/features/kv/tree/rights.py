@@ -1,0 +1,206 @@
+"""Decides what a local user may do with a key, as the kernel does for the key's path in the mount.
+
+The kernel checks the modes and owners that this tree reports, and cannot be asked about a key that is gone or
+about another process. So its rules (`host/local_user.py`) are applied here to the same attributes. Keys have
+no ACLs. See docs/dev/design/control-socket.md, "The users' socket".
+"""
+
+import os
+import stat
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.paths import levels, place_of
+from aspenfs.host.local_user import LocalUser, MountView, Ownership
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
+
+CHANGES_MAX: Final = 10_000  # of directories' modes and owners, remembered to judge older versions of keys
+_WITNESSES_MAX: Final = 16  # keys that are read to prove the age of a directory
+_MOUNT_ROOT: Final = Ownership(stat.S_IFDIR | 0o755, 0, 0)
+
+
+class KeyRights:
+    """Knows the modes and owners of the directories of kv/, now and at recent revisions.
+
+    Markers have no history in the store. Without the past, removing a closed directory would open the
+    versions of its keys to every watch.
+    """
+
+    def __init__(self, space: KeySpace, view: MountView) -> None:
+        self.space, self.view = space, view
+        self._former: dict[bytes, deque[tuple[int, Record | None]]] = {}  # marker, and its end's revision
+        self._order = deque[bytes]()
+        self._known_from = space.store.revision
+        space.store.observe(self._observe, (MARKERS,))
+
+    def forget(self) -> None:
+        """Drops the past, after the state was replaced without events."""
+        self._former.clear()
+        self._order.clear()
+        self._known_from = self.space.store.revision
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for key, record, previous in events:
+            if key.startswith(MARKERS) and not (
+                record and previous and self.ownership(record) == self.ownership(previous)
+            ):
+                prefix = key[len(MARKERS) :]
+                if previous is not None:  # without its extended attributes, which may be large
+                    kept = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
+                    previous = previous._replace(attributes=kept)
+                self._former.setdefault(prefix, deque()).append((revision, previous))
+                self._order.append(prefix)
+        while len(self._order) > CHANGES_MAX:
+            former = self._former[prefix := self._order.popleft()]
+            self._known_from = max(self._known_from, former.popleft()[0])
+            if not former:
+                del self._former[prefix]
+
+    def ownership(self, marker: Record | None) -> Ownership:
+        attributes = NO_ATTRIBUTES if marker is None else marker.attributes
+        return directory_ownership(attributes, self.space.uid, self.space.gid)
+
+    def marker_at(self, prefix: bytes, revision: int) -> Record | None:
+        """Returns a directory's marker after `revision`, or the oldest one that is known."""
+        found = self.space.marker(prefix)
+        for ended, marker in reversed(self._former.get(prefix, ())):
+            if ended <= revision:
+                break
+            found = marker
+        return found
+
+    def require_known(self, prefix: bytes, revision: int) -> None:
+        """Raises Compacted if a directory may have been removed between `revision` and the known past."""
+        if revision >= self._known_from or not prefix:
+            return
+        marker, base = self.marker_at(prefix, revision), KEYS + prefix
+        if marker is None or marker.create_revision > revision:
+            keys = self.space.store.range(base, prefix_end(base), limit=_WITNESSES_MAX, keys_only=True)
+            if all(record.create_revision > revision for _, record in keys):
+                raise errors.Compacted(self._known_from + 1)
+
+
+class UserAccess:
+    """One user's rights to the keys of a request for the user keys [start, end); by default, to keys that it
+    names. It caches verdicts, so it must not be used across an await.
+
+    A name that the request does not give needs the right to list its directory.
+    """
+
+    def __init__(self, rights: KeyRights, user: LocalUser, keys: tuple[bytes, bytes] | None = None) -> None:
+        self._rights, self._view, self._space, self._user = rights, rights.view, rights.space, user
+        self._named = None if keys is None else _named_directory(*keys)
+        self._verdicts: dict[tuple[bytes, int], bool] = {}
+
+    def file(self, attributes: Attributes) -> Ownership:
+        return file_ownership(attributes, self._space.uid, self._space.gid)
+
+    def directory(self, prefix: bytes) -> Ownership:
+        return self._rights.ownership(self._space.marker(prefix))
+
+    def finds(self, key: bytes, revision: int = 0) -> bool:
+        """Whether the user could learn that the key exists, now and also at `revision` unless that is 0.
+        Raises Compacted if that is no longer known.
+        """
+        return self._enters(place_of(key)[0], revision) and (
+            self._allows(key + b"/", os.X_OK, revision)  # a key that is also a directory lies inside it
+        )
+
+    def reads(self, key: bytes, attributes: Attributes, revision: int) -> bool:
+        """Whether the user may see the version that a key had at `revision`. Raises as `finds`."""
+        if not self._view.allows(self._user, os.R_OK, self.file(attributes)):
+            return False
+        now = self._space.store.get(KEYS + key)
+        is_open = now is None or self._view.allows(self._user, os.R_OK, self.file(now.attributes))
+        return is_open and self.finds(key, revision)
+
+    def sees(self, event: Event, revision: int) -> bool:
+        """Whether a watch may show an event: the version that it has made, or else the one it has deleted."""
+        key, record, previous = event
+        if record is not None:
+            return self.reads(key[len(KEYS) :], record.attributes, revision)
+        return previous is not None and self.reads(key[len(KEYS) :], previous.attributes, revision - 1)
+
+    def require_range(self, start: bytes) -> None:
+        """Raises AccessDenied unless the user may list the directory, or read the one key, that the request
+        names.
+        """
+        if self._named is None:
+            self.require_read(start)
+        elif not self._enters(self._named, 0):
+            raise self.denied("list", self._named)
+
+    def require_read(self, key: bytes) -> Record | None:
+        """Returns a key's record, or None if it is absent. Raises AccessDenied."""
+        record = self._space.store.get(KEYS + key)
+        if not (self.finds(key) if record is None else self.reads(key, record.attributes, 0)):
+            raise self.denied("read", key)
+        return record
+
+    def parent(self, key: bytes) -> bytes:
+        """Returns the prefix of the directory that a key's file is in, or would be in."""
+        return key + b"/" if self._space.is_directory(key + b"/") else place_of(key)[0]
+
+    def require_removal(self, key: bytes, record: Record | None) -> None:
+        """Raises AccessDenied unless the user may unlink a key. An absent one counts as the user's own."""
+        file = self.file(record.attributes) if record else Ownership(0, self._user.uid, 0)
+        if not (
+            self.finds(key) and self._view.allows_removal(self._user, self.directory(self.parent(key)), file)
+        ):
+            raise self.denied("delete", key)
+
+    def require_write(self, key: bytes, target: Ownership) -> None:
+        """Raises AccessDenied unless the user may write `target`: a key's file, or the directory that is to
+        get the key. A symbolic link cannot be written.
+        """
+        if (
+            not self.finds(key)
+            or stat.S_ISLNK(target.mode)
+            or not self._view.allows(self._user, os.W_OK, target)
+        ):
+            raise self.denied("write", key)
+
+    def denied(self, act: str, key: bytes) -> errors.AccessDenied:
+        path = key.decode(errors="backslashreplace")
+        return errors.AccessDenied(f"uid {self._user.uid} may not {act} {'kv/' + path!r:.200}")
+
+    def _enters(self, prefix: bytes, revision: int) -> bool:
+        if (verdict := self._verdicts.get((prefix, revision))) is None:
+            path = [b"", *(level.directory for level in levels(prefix))]
+            verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
+                self._allows(one, self._wanted(one), revision) for one in path
+            )
+            if verdict and revision:
+                for one in path:
+                    self._rights.require_known(one, revision)
+            self._verdicts[prefix, revision] = verdict
+        return verdict
+
+    def _wanted(self, prefix: bytes) -> int:
+        is_listed = self._named is not None and len(prefix) >= len(self._named)
+        return os.X_OK | os.R_OK if is_listed else os.X_OK
+
+    def _allows(self, prefix: bytes, wanted: int, revision: int) -> bool:
+        rights = self._rights
+        return self._view.allows(self._user, wanted, self.directory(prefix)) and (
+            not revision
+            or self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, revision)))
+        )
+
+
+def _named_directory(start: bytes, end: bytes) -> bytes | None:
+    """Returns the deepest directory that has all of a range, or None if the range is one key. An empty `end`
+    means no end.
+    """
+    if end == start + b"\0":
+        return None
+    found = b""
+    for level in levels(start[: start.rfind(b"/") + 1]):
+        if end and end <= prefix_end(level.directory):
+            found = level.directory
+    return found

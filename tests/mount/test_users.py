@@ -1,0 +1,314 @@
+"""Users other than root on their socket. The kernel, through the mount, is the judge of their rights."""
+
+import itertools
+import os
+import re
+import select
+import signal
+import socket
+import struct
+import subprocess
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.client.connection import ControlClient
+from aspenfs.control import protocol, shares
+from aspenfs.features.kv.service.user_leases import NO_LEASE, USER_LEASES_MAX
+from aspenfs.host.paths import choose_socket, users_socket
+from aspenfs.kv.types import prefix_end
+from tests.mount.mounting import BIN, ROOT, Mount
+
+OWNER, MEMBER, NOBODY, GROUP = 4001, 4002, 65534, 4100
+
+
+@contextmanager
+def acting_as(uid):
+    """The kernel takes these ids for files, and for a socket that connects."""
+    groups = os.getgroups()
+    os.setgroups([*range(5000, 5300), GROUP] if uid == MEMBER else [])
+    os.setegid(uid)
+    os.seteuid(uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(0)
+        os.setgroups(groups)
+
+
+def connect(mount, uid):
+    with acting_as(uid):
+        client = ControlClient(str(choose_socket({}, uid, str(mount.state))), timeout_s=20)
+        client.call("lease.list")
+    return client
+
+
+def put(client, key, value=b"v", lease=0):
+    return client.txn([], [{"op": "put", "key": key, "value": value, "lease": lease}]).result["revision"]
+
+
+def delete(client, key):
+    client.txn([], [{"op": "delete", "key": key}])
+
+
+def listed(client, prefix, **options):
+    return [record.key for record in client.range(prefix, prefix_end(prefix), **options)]
+
+
+def make(path, mode, value=None, uid=OWNER):
+    path.mkdir() if value is None else path.write_bytes(value)
+    os.chown(path, uid, GROUP)
+    path.chmod(mode)
+
+
+def outcome(action, *arguments):
+    try:
+        return action(*arguments)
+    except (PermissionError, errors.AccessDenied):
+        return "refused"
+
+
+def through_mount(directory):
+    def write(path, flags):
+        os.close(os.open(path, os.O_WRONLY | flags))
+
+    def readable():
+        return [name for name in os.listdir(directory) if outcome((directory / name).read_bytes) != "refused"]
+
+    found = outcome(readable)
+    return {
+        "read": outcome((directory / "f").read_bytes),
+        "compare": outcome(lambda: (directory / "f").read_bytes() == b"v"),
+        "list": [] if found == "refused" else found,
+        "write": outcome(write, directory / "f", 0),
+        "create": outcome(write, directory / "new", os.O_CREAT),
+        "delete": outcome((directory / "f").unlink),
+    }
+
+
+def through_socket(client, prefix):
+    def write(key):
+        put(client, key)
+
+    compare = {"target": "value", "key": prefix + b"f", "operator": "=", "operand": b"v"}
+    found = outcome(listed, client, prefix)
+    return {
+        "read": outcome(lambda: client.get(prefix + b"f").value),
+        "compare": outcome(lambda: client.txn([compare], []).result["succeeded"]),
+        "list": [] if found == "refused" else [key.removeprefix(prefix).decode() for key in found],
+        "write": outcome(write, prefix + b"f"),
+        "create": outcome(write, prefix + b"new"),
+        "delete": outcome(delete, client, prefix + b"f"),
+    }
+
+
+def compare_rights(mount, cases):
+    """Each case has two equal directories, since a try may change them."""
+    seen = set()
+    for uid in (OWNER, MEMBER, NOBODY):
+        with connect(mount, uid) as client:
+            for case in cases:
+                names = [f"{way}-{uid}-{case[0]:o}-{case[1]:o}" for way in ("mount", "socket")]
+                with acting_as(uid):
+                    wanted = through_mount(mount.mountpoint / "kv" / names[0])
+                assert through_socket(client, names[1].encode() + b"/") == wanted, names[1]
+                seen |= {(act, result in ("refused", [])) for act, result in wanted.items()}
+    return seen
+
+
+def make_cases(mount, cases):
+    for way, uid, (above, mode) in itertools.product(("mount", "socket"), (OWNER, MEMBER, NOBODY), cases):
+        directory = mount.mountpoint / "kv" / f"{way}-{uid}-{above:o}-{mode:o}"
+        make(directory, above)
+        make(directory / "f", mode, b"v")
+
+
+def test_socket_allows_what_the_mount_allows(mount):
+    cases = [(0o755, 0o640), (0o750, 0o664), (0o711, 0o646), (0o764, 0o666), (0o1777, 0o622), (0o573, 0o064)]
+    make_cases(mount, cases)
+    assert len(compare_rights(mount, cases)) == 12  # each act was both allowed and refused
+
+
+def test_options_of_the_mount_and_the_way_to_it_apply():
+    mount = Mount(f"uid={NOBODY},umask=007")
+    try:
+        make_cases(mount.start(), [(0o1777, 0o666)])
+        compare_rights(mount, [(0o1777, 0o666)])
+        mount.base.chmod(0o700)
+        with pytest.raises(errors.AccessDenied, match="mountpoint"):
+            connect(mount, NOBODY)
+        entries = [(1, 7, -1), (2, 1, NOBODY), (4, 0, -1), (16, 1, -1), (32, 0, -1)]
+        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+        os.setxattr(mount.base, "system.posix_acl_access", acl)
+        connect(mount, NOBODY).close()
+        mount.stop()
+        assert not users_socket(mount.state, 0).exists()
+        mount.start("ro")
+        with connect(mount, NOBODY) as client, pytest.raises(errors.AccessDenied):
+            put(client, b"socket-4001-1777-666/f")
+        mount.stop()
+        mount.start("noallow_other")
+        assert not users_socket(mount.state, 0).exists()
+    finally:
+        mount.close()
+
+
+def test_watches_and_history_show_nothing_closed_even_after_its_removal(mount):
+    top = mount.mountpoint / "kv" / "w"
+    with connect(mount, 0) as root, connect(mount, NOBODY) as user:
+        first = put(root, b"w/a")
+        make(top / "closed", 0o700)
+        make(top / "unlisted", 0o711)
+        hidden = put(root, b"w/closed/key")
+        put(root, b"w/unlisted/key")
+        make(top / "closed" / "private", 0o600, b"v")
+        (top / "closed" / "private").rename(top / "private")
+        assert listed(user, b"w/") == [b"w/a"]
+        assert user.call("kv.range", start=b"w/", end=b"w0", limit=1).result["more"] is False
+        assert user.call("kv.range", start=b"w/b", end=b"w/closed/z").items == []
+        with pytest.raises(errors.AccessDenied):
+            user.get(b"w/closed/absent")
+        (top / "closed" / "key").unlink()
+        (top / "closed").rmdir()
+        (top / "private").unlink()
+        many = [{"op": "put", "key": b"w/%s/%d" % (b"unlisted" if n % 2 else b"b", n)} for n in range(4)]
+        root.txn([], [one | {"value": b""} for one in many])
+        delete(root, b"w/a")
+        assert listed(user, b"w/", revision=hidden) == [b"w/a"]
+        batches = itertools.islice(user.watch(b"w/", b"w0", from_revision=first), 4)
+        assert [[event.key for event in events] for _, events in batches] == [
+            [], [b"w/a"], [b"w/b/0", b"w/b/2"], [b"w/a"]
+        ]  # fmt: skip
+    with connect(mount, 0) as root, connect(mount, NOBODY) as user:
+        with pytest.raises(errors.AccessDenied):
+            next(user.events("files/", [], None))
+        user = connect(mount, NOBODY)
+        items = user.events("", [], None)
+        next(items)
+        (mount.mountpoint / "files" / "hidden").write_text("x")
+        root.txn([], [one | {"value": b""} for one in many])
+        delete(root, b"w/b/0")
+        events = itertools.islice((event for item in items for event in item["events"]), 3)
+        assert [(event["type"], event["subject"]) for event in events] == [
+            ("kv.write", "kv/w/b/0"), ("kv.write", "kv/w/b/2"), ("kv.delete", "kv/w/b/0")
+        ]  # fmt: skip
+        user.close()
+
+
+def test_transactions_make_keys_of_the_user_and_run_once(mount):
+    top = mount.mountpoint / "kv" / "t"
+    make(top, 0o3777, uid=0)
+    make(top / "theirs", 0o666, b"v")
+    (top / "link").symlink_to("theirs")
+    with connect(mount, NOBODY) as user, connect(mount, MEMBER) as other:
+        then = [{"op": "put", "key": b"t/a/b", "value": b"1"}]
+        request = {"compares": [{"target": "absent", "key": b"t/a/b"}], "then": then, "sequence": 1}
+        first = user.call("kv.txn", **request).result
+        assert first["succeeded"]
+        assert user.call("kv.txn", **request).result == first
+        assert not user.call("kv.txn", **request | {"sequence": 2}).result["succeeded"]
+        user.call("kv.txn", then=[{"op": "delete", "key": b"t/a/b"}, *then])
+        for path in (top / "a", top / "a" / "b"):
+            assert (path.stat().st_uid, path.stat().st_gid) == (NOBODY, GROUP)
+        for key, error in ((b"t/theirs/x", errors.NotADirectory), (b"t/link", errors.AccessDenied)):
+            with pytest.raises(error):
+                put(other, key)
+        with pytest.raises(errors.NotSupported):
+            other.txn([], [{"op": "delete_range", "start": b"t/", "end": b"t0"}])
+        with pytest.raises(errors.AccessDenied):
+            other.write("kv.delete_range", start=b"t/a/", end=b"t/a0")
+        assert user.call("kv.delete_range", start=b"t/a/", end=b"t/a0").result["deleted"] == 1
+
+
+def test_lease_is_only_its_owners(mount):
+    make(mount.mountpoint / "kv" / "l", 0o1777, uid=0)
+    make(mount.mountpoint / "kv" / "l" / "shared", 0o666, b"v", uid=0)
+    with connect(mount, NOBODY) as user, connect(mount, MEMBER) as other, connect(mount, 0) as root:
+        lease = user.call("lease.grant", ttl_ms=60_000).result["lease"]
+        with pytest.raises(errors.InvalidArgument):
+            user.call("lease.grant", ttl_ms=60_000, lease=NO_LEASE)
+        put(user, b"l/mine", lease=lease)
+        with pytest.raises(errors.AccessDenied):  # its end would delete a key that the user cannot delete
+            put(user, b"l/shared", lease=lease)
+        with pytest.raises(errors.LeaseNotFound):
+            put(other, b"l/other", lease=lease)
+        for method in ("lease.keepalive", "lease.revoke"):
+            with pytest.raises(errors.LeaseNotFound):
+                other.call(method, lease=lease)
+        assert other.call("lease.list").items == []
+        assert user.call("lease.list").items[0][0][0] == lease
+        user.call("lease.revoke", lease=lease)
+        assert user.get(b"l/mine") is None
+        root.call("lease.grant", ttl_ms=60_000, lease=lease)
+        with pytest.raises(errors.LeaseNotFound):
+            user.call("lease.revoke", lease=lease)
+
+
+def test_topics_follow_their_lists_and_administration_is_closed(mount):
+    with connect(mount, 0) as root, connect(mount, NOBODY) as user, connect(mount, MEMBER) as member:
+        root.call("topic.create", topic="jobs", publishers=[f"uid:{NOBODY}"], consumers=[f"gid:{GROUP}"])
+        root.call("topic.create_group", topic="jobs", group="g")
+        publish = {"topic": "jobs", "messages": [{"payload": b"m"}], "producer": b"p", "sequence": 1}
+        user.call("topic.publish", **publish)
+        assert root.call("topic.publish", **publish).result["repeated"] == 0
+        (message,) = member.call("topic.receive", topic="jobs", group="g").items
+        ack = {"topic": "jobs", "group": "g", "ids": [message["id"]]}
+        for client, method, params in (
+            (member, "topic.publish", publish),
+            (user, "topic.ack", ack),
+            (user, "topic.read", {"topic": "jobs", "offsets": [0]}),
+            (user, "topic.receive", {"topic": "jobs", "group": "g"}),
+            *(
+                (member, name, {})
+                for name in ("topic.delete", "topic.seek", "kv.compact", "status", "backup")
+            ),
+        ):
+            with pytest.raises(errors.AccessDenied):
+                client.call(method, **params)
+        assert member.call("topic.ack", **ack).result == []
+    with acting_as(NOBODY), pytest.raises(errors.AccessDenied):
+        ControlClient(str(mount.state / "ctl.sock")).call("status")
+
+
+def test_user_at_a_bound_is_refused_and_others_are_served(mount):
+    with ExitStack() as stack:
+        with pytest.raises(errors.Overloaded, match="connections"):  # noqa: PT012
+            for _ in range(shares.USER_CONNECTIONS_MAX + 1):
+                client = stack.enter_context(connect(mount, 4003))
+        for _ in range(USER_LEASES_MAX):
+            client.call("lease.grant", ttl_ms=60_000)
+        with pytest.raises(errors.QuotaExceeded):
+            client.call("lease.grant", ttl_ms=60_000)
+        with pytest.raises(errors.ProtocolError, match="items"):
+            client.call("kv.range", junk=[[0] * 4_000] * 20)
+        begun = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(17)]
+        for one in begun:
+            with acting_as(4004):
+                one.connect(str(users_socket(mount.state, 0)))
+            one.sendall((1 << 20).to_bytes(protocol.HEADER_BYTES))
+        assert b"bytes of requests" in select.select(begun, [], [], 8)[0][0].recv(1000)
+        stack.enter_context(connect(mount, NOBODY)).call("lease.grant", ttl_ms=60_000)
+
+
+def test_service_of_the_manual_follows_its_key_as_nobody_through_a_restart(mount):
+    script = re.search(r"```sh\n(.*?)```", Path(ROOT, "docs/events/users.md").read_text(), re.DOTALL)[1]
+    nobody = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+    options = {"env": mount.environment, "cwd": "/", "text": True}
+    kv = mount.mountpoint / "kv"
+    make(kv / "locks", 0o1777, uid=0)
+    with connect(mount, 0) as root:
+        put(root, b"web/greeting", b"hello")
+        command = [*nobody, "sh", "-c", script]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True, **options) as service:
+            try:
+                assert service.stdout.readline() == "the greeting is hello\n"
+                mount.restart()
+                put(root, b"web/greeting", b"again")
+                assert service.stdout.readline() == "the greeting is again\n"
+            finally:
+                os.killpg(service.pid, signal.SIGKILL)
+    command = [*nobody, BIN / "aspen", "lock", "job", "--", "ls", kv / "locks" / "job"]
+    assert subprocess.check_output(command, timeout=60, **options).strip().isdigit()
