@@ -226,6 +226,10 @@ EVENTS_MAX = 400  # in cluster/events, some 100 bytes each; then the older half 
 # --- secrets ---
 SECRET_METADATA_BYTES_KEPT = 32 * MIB  # decrypted, for each KV mount: some 25,000 secrets with one version
 
+# --- topics: what their clients must know ---
+TOPIC_INLINE_BYTES_MAX = 256 * KIB  # a larger payload is uploaded, and stored as chunks
+TOPIC_BATCH_MESSAGES_MAX = 1_000  # in one request
+
 # --- control socket ---
 CONTROL_FRAME_BYTES_MAX = 4 * MIB  # one message: a transaction or one page of a listing
 CONTROL_ITEMS_MAX = 4_096  # of one array or map in a message; what a decoder may allocate at once

@@ -14,9 +14,9 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from aspenfs import errors
 from aspenfs.control import protocol
@@ -30,6 +30,14 @@ _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is a
 _WENT_AWAY = "the daemon went away before it answered: ask again"
 # Errors after which the same request may succeed.
 TRANSIENT = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed, errors.NoSpace)
+# Errors that pass without an operator, when a leader is elected or a daemon is back.
+PASSING = (
+    errors.NoQuorum, errors.OutcomeUnknown, errors.NotLeader, errors.PeerUnreachable, errors.Unreachable,
+    errors.Closed, errors.Overloaded, errors.Unavailable, errors.BucketUnavailable,
+)  # fmt: skip
+_RETRY_SECONDS = 0.5
+
+T = TypeVar("T")
 
 
 class KeyRecord(NamedTuple):
@@ -54,6 +62,8 @@ class KeyRecord(NamedTuple):
 
 
 class KeyEvent(NamedTuple):
+    """A change of one key."""
+
     key: bytes
     record: KeyRecord | None  # None: deleted
 
@@ -65,6 +75,10 @@ class ControlResponse(NamedTuple):
 
 class _Lost(Exception):
     """The connection ended before the answer did."""
+
+
+class Cancelled(Exception):
+    """`ControlClient.cancel` has ended the request."""
 
 
 def record(fields: list[Any]) -> KeyRecord:
@@ -79,6 +93,7 @@ class ControlClient:
 
     A watch calls `on_lost` once per interruption, with the cause in `interruption`. `on_leader` is called
     during a request when the node loses or regains its leader; an exception from it aborts the request.
+    `has_answered` is true once the daemon has greeted this connection, or is known from another.
     """
 
     def __init__(
@@ -88,8 +103,13 @@ class ControlClient:
         timeout_s: float = TIMEOUT_SECONDS,
         on_lost: Callable[[], None] = lambda: None,
         on_leader: Callable[[bool], None] | None = None,
+        on_greeted: Callable[[], None] = lambda: None,
+        has_answered: bool = False,
     ) -> None:
         self.path, self.timeout_s, self._on_lost, self._on_leader = path, timeout_s, on_lost, on_leader
+        self._on_greeted, self.has_answered = on_greeted, has_answered
+        self._is_cancelled = False
+        self._message_count = 0
         self.repeated = False  # whether a request had to be sent again
         self._id = os.urandom(protocol.CLIENT_ID_BYTES)
         self._numbers, self._sequences = itertools.count(1), itertools.count(1)
@@ -114,6 +134,13 @@ class ControlClient:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
+
+    def cancel(self) -> None:
+        """Makes the running request, and each later one, raise Cancelled. Any thread may call it."""
+        self._is_cancelled = True
+        if (connection := self._socket) is not None:
+            with contextlib.suppress(OSError):  # it was closed meanwhile
+                connection.shutdown(socket.SHUT_RDWR)
 
     # --- requests ---
 
@@ -178,13 +205,21 @@ class ControlClient:
         """Sends a request that changes keys, like `call`. A sequence number ensures that it is applied only
         once.
         """
-        return self.call(method, sequence=next(self._sequences), **params)
+        return self.call(method, sequence=self.next_sequence(), **params)
+
+    def next_sequence(self) -> int:
+        return next(self._sequences)
+
+    def number_messages(self, count: int) -> tuple[bytes, int]:
+        """Returns this client's id as a producer, and the first of `count` new numbers for messages."""
+        self._message_count += count
+        return self._id, self._message_count - count
 
     def txn(
         self,
-        compares: list[dict[str, Any]],
-        then: list[dict[str, Any]],
-        else_: list[dict[str, Any]] | None = None,
+        compares: Sequence[dict[str, Any]],
+        then: Sequence[dict[str, Any]],
+        else_: Sequence[dict[str, Any]] | None = None,
     ) -> ControlResponse:
         return self.write("kv.txn", compares=compares, then=then, **{"else": else_ or []})
 
@@ -355,6 +390,8 @@ class ControlClient:
     def _connected(self) -> socket.socket:
         if self._socket is None:
             self._socket = self._connect_after_pause()
+        if self._is_cancelled:
+            raise Cancelled
         return self._socket
 
     def _connect_after_pause(self) -> socket.socket:
@@ -370,6 +407,8 @@ class ControlClient:
             time.sleep(_PAUSE_SECONDS_MIN)
 
     def _connect(self) -> socket.socket:
+        if self._is_cancelled:
+            raise Cancelled
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.settimeout(self.timeout_s)
@@ -388,7 +427,7 @@ class ControlClient:
             with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading
                 features = [protocol.PARTS, *([protocol.NOTICES] if self._on_leader else [])]
                 self._send(connection, protocol.hello(self._id, features))
-            self.greeting = self._receive(connection)
+            self.greeting, self.has_answered = self._receive(connection), True
             if "error" in self.greeting:
                 raise protocol.decode_error(self.greeting["error"])
             if self.greeting.get("hello") != protocol.GREETING:
@@ -396,6 +435,7 @@ class ControlClient:
         except BaseException:
             connection.close()
             raise
+        self._on_greeted()
         return connection
 
     def _reconnect(self, deadline: float) -> None:
@@ -444,6 +484,34 @@ class ControlClient:
             raise self._silent() from None
         except OSError as error:
             raise _Lost from error
+
+
+def retried(
+    client: ControlClient,
+    request: Callable[[], T],
+    passing: tuple[type[errors.AspenError], ...] = PASSING,
+    *,
+    waits: Callable[[], bool] = bool,
+    on_outage: Callable[[Exception], object] = lambda _: None,
+    pause_s: float | None = None,
+) -> T:
+    """Calls `request`, which must be safe to repeat, until it raises none of `passing`. Returns its result.
+
+    It gives up after the client's timeout unless `waits` returns true, and at once if the daemon has never
+    answered. `on_outage` gets the first error.
+    """
+    deadline, is_reported = time.monotonic() + client.timeout_s, False
+    while True:
+        try:
+            return request()
+        except passing as error:
+            if not client.has_answered or (time.monotonic() > deadline and not waits()):
+                raise
+            if not is_reported:
+                on_outage(error)
+            is_reported = True
+            client.close()
+            time.sleep(pause_s or _RETRY_SECONDS)
 
 
 def _result(message: protocol.Message) -> Any:

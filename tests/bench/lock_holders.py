@@ -10,8 +10,8 @@ import threading
 import time
 from pathlib import Path
 
+from aspenfs.client.locks import LockClaim
 from aspenfs.console.options import GlobalOptions
-from aspenfs.features.kv.cli.claims import LockClaim
 from aspenfs.host import descriptors
 from tools.harness.figures import cpu_s, memory_mib, report
 from tools.harness.fixtures import new_cluster
@@ -25,7 +25,7 @@ def measure(
     settings, claims, rows = GlobalOptions(str(state), 30), list[LockClaim](), {}
     for count in holders:
         while len(claims) < count:
-            claims.append(LockClaim(settings, b"locks/job/%d/" % len(claims), b"", ttl_s * 1000))
+            claims.append(LockClaim(settings.client, b"locks/job/%d/" % len(claims), b"", ttl_s * 1000))
             changed = threading.Event()
             claims[-1].start(changed.set)
             changed.wait()

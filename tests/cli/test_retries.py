@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
+from aspenfs.client import locks
 from aspenfs.client.connection import ControlClient
-from aspenfs.features.kv.cli import claims
-from aspenfs.features.topics.cli import messages
+from aspenfs.client.topics import TopicClient
 
 
 @pytest.mark.parametrize(
@@ -38,13 +38,13 @@ def test_a_watch_resumes_after_its_last_item(
 
 @pytest.mark.parametrize("error", [errors.AlreadyExists, errors.OutcomeUnknown])
 def test_no_claim_is_made_on_a_lease_that_may_not_be_its_own(error: type[Exception]) -> None:
-    client = Mock(repeated=False, call=Mock(side_effect=[error]))
+    client = Mock(repeated=False, timeout_s=-1, call=Mock(side_effect=[error]))
     with pytest.raises(error):
-        claims.LockClaim(Mock(timeout_s=-1), b"locks/a/", b"me", 1000)._enter(client)
+        locks.LockClaim(Mock(), b"locks/a/", b"me", 1000)._enter(client)
     client.txn.assert_not_called()
 
 
 def test_a_producer_gives_up_after_its_timeout() -> None:
     client = Mock(timeout_s=-1, call=Mock(side_effect=[errors.NoQuorum]))
     with pytest.raises(errors.NoQuorum):
-        messages.TopicClient(client, "t")._call("publish")
+        TopicClient(client, "t")._call("publish")

@@ -11,10 +11,10 @@ import pytest
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.client import locks
 from aspenfs.client.connection import ControlClient
 from aspenfs.control import notices, protocol
 from aspenfs.control.command import Call
-from aspenfs.features.kv.cli import claims
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
@@ -138,7 +138,7 @@ def test_a_holder_at_the_bound_of_connections_asks_ever_more_rarely(monkeypatch:
     client = ControlClient("")
     monkeypatch.setattr(client, "call", Mock(side_effect=[*[errors.Overloaded()] * 20, KeyError]))
     with pytest.raises(KeyError):
-        next(claims.follow(client, b"l/", is_patient=True))
+        next(locks.follow(client, b"l/", is_patient=True))
     assert pauses[0] < 0.1
     assert all(5 < pause <= 10 for pause in pauses[10:])
 

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
+from aspenfs.client import locks
 from aspenfs.client.connection import ControlClient, KeyEvent
 from aspenfs.control import protocol
-from aspenfs.features.kv.cli import claims
 from tests.cli.calling import REFUSED, UNREACHABLE, Aspen
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
 
@@ -114,7 +114,7 @@ def test_a_revision_in_several_frames_is_delivered_whole(path: Path) -> None:
 def test_following_does_not_begin_without_a_majority(path: Path) -> None:
     refusals = [failed(number, errors.NoQuorum("alone")) for number in (1, 2)]
     with scripted(path, [HELLO, *refusals]), ControlClient(str(path)) as client:
-        for following in (client.events("", [], None), claims.follow(client, b"l/")):
+        for following in (client.events("", [], None), locks.follow(client, b"l/")):
             with pytest.raises(errors.NoQuorum):
                 next(following)
 
@@ -126,7 +126,7 @@ def test_the_queue_of_a_lock_is_read_again_after_an_outage(path: Path) -> None:
     before = [HELLO, done(1), done(2), failed(3, errors.NoQuorum("alone"))]
     after = [HELLO, done(4), {"id": 5, "item": {"records": [RECORD], "revision": 1}}, done(5)]
     with scripted(path, before, after), ControlClient(str(path)) as client:
-        queues = claims.follow(client, b"l/")
+        queues = locks.follow(client, b"l/")
         assert next(queues) == []
         assert [claim.lease for claim in next(queues)] == [7]
 

@@ -313,12 +313,12 @@ def _delete_prefix(client: ControlClient, prefix: bytes) -> int:
     """Deletes all keys with a prefix, in steps, and returns their number. On a terminal it shows the
     progress.
     """
-    count, start, more = 0, prefix, True
+    from aspenfs.client.keys import delete_in_steps  # imported late, to keep `aspen kv get` fast
+
+    count = 0
     with ProgressReporter(quiet=not sys.stderr.isatty()) as reporter:
-        while more:
-            result = client.write("kv.delete_range", start=start, end=prefix_end(prefix)).result
-            count, more = count + result["deleted"], result["more"]
-            start = result.get("next", start)  # a daemon of release 0.1.0 does not say
+        for deleted in delete_in_steps(client.write, prefix):
+            count += deleted
             reporter.say(f"{count:,} keys deleted")
     return count
 

@@ -1,21 +1,18 @@
 """`aspen kv lease`: grants, renews, revokes and lists leases."""
 
-import os
 import time
 
 import click
 
-from aspenfs.client.connection import TRANSIENT, ControlClient
+from aspenfs.client import leases
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import failures, flush, print_bytes, print_json
-from aspenfs.errors import AlreadyExists, LeaseNotFound, Unreachable
+from aspenfs.errors import LeaseNotFound, Unreachable
 from aspenfs.features.kv.cli.kv import POSITIVE
 from aspenfs.limits import LEASE_TTL_MS_MAX
 
 TTL = Duration("ttl", allows_zero=False, ms_max=LEASE_TTL_MS_MAX)
-_RETRY_S = 0.25
-_ID_BITS = 48  # short enough to read aloud; a clash is noticed and another id is drawn
 
 
 @click.group(
@@ -48,29 +45,12 @@ Examples:
 def grant(settings: GlobalOptions, ttl: int, lease_id: int | None, as_json: bool) -> None:
     """Grant a lease for TTL (30, 30s, 500ms, 5m, 1h, 7d) and print its id."""
     with failures(), settings.client() as client:
-        granted = _grant(client, ttl, lease_id)
+        granted = leases.grant(client, ttl, lease_id)
         if as_json:
             print_json({"lease": granted, "ttl_ms": ttl})
         else:
             print_bytes([b"%d\n" % granted])
         flush()
-
-
-def _grant(client: ControlClient, ttl_ms: int, lease_id: int | None) -> int:
-    """Grants a lease and returns its id. The client chooses the id, so a retry after a lost reply grants no
-    second lease.
-    """
-    while True:
-        chosen = lease_id or int.from_bytes(os.urandom(_ID_BITS // 8), "big") or 1
-        try:
-            client.call("lease.grant", ttl_ms=ttl_ms, lease=chosen)
-        except AlreadyExists:
-            if client.repeated:
-                return chosen  # the first request was carried out, its answer was lost
-            if lease_id is not None:
-                raise
-            continue
-        return chosen
 
 
 @lease.command()
@@ -106,9 +86,16 @@ def keepalive(settings: GlobalOptions, lease_id: int, once: bool, as_json: bool)
 
     Without --once it waits through outages and restarts of the daemon. Exit code 1: the lease has ended.
     """
+
+    def report(error: Exception) -> None:
+        cause = "the daemon does not answer" if isinstance(error, Unreachable) else error
+        click.echo(f"aspen: lease {lease_id} is not renewed: {cause}; trying again", err=True)
+
     with failures(), settings.client() as client:
         while True:
-            ttl_ms = _renew(client, lease_id, is_patient=not once)
+            ttl_ms = (
+                leases.renew(client, lease_id) if once else leases.renew_patiently(client, lease_id, report)
+            )
             if as_json:
                 print_json({"lease": lease_id, "ttl_ms": ttl_ms})
             else:
@@ -116,27 +103,7 @@ def keepalive(settings: GlobalOptions, lease_id: int, once: bool, as_json: bool)
             flush()
             if once:
                 return
-            time.sleep(ttl_ms / 3000)
-
-
-def _renew(client: ControlClient, lease_id: int, *, is_patient: bool) -> int:
-    """Renews a lease and returns its TTL in ms. With `is_patient` it retries through outages, unless the
-    daemon has never answered.
-    """
-    is_reported = False
-    while True:
-        try:
-            ttl_ms: int = client.call("lease.keepalive", lease=lease_id).result["ttl_ms"]
-            return ttl_ms
-        except TRANSIENT as error:
-            if not is_patient or (isinstance(error, Unreachable) and not client.greeting):
-                raise
-            if not is_reported:
-                cause = "the daemon does not answer" if isinstance(error, Unreachable) else error
-                click.echo(f"aspen: lease {lease_id} is not renewed: {cause}; trying again", err=True)
-            is_reported = True
-            client.close()
-            time.sleep(_RETRY_S)
+            time.sleep(ttl_ms / 1000 / leases.RENEWALS_PER_TTL)
 
 
 @lease.command("list")
@@ -145,10 +112,10 @@ def _renew(client: ControlClient, lease_id: int, *, is_patient: bool) -> int:
 def list_(settings: GlobalOptions, as_json: bool) -> None:
     """List all leases with the time that they have left."""
     with failures(), settings.client() as client:
-        leases = [one for page in client.call("lease.list").items for one in page]
+        found = [one for page in client.call("lease.list").items for one in page]
         if not as_json:
             print_bytes([f"{'LEASE':>20}  {'TTL':>10}  {'LEFT':>10}\n".encode()])
-        for lease_id, ttl_ms, left_ms in leases:
+        for lease_id, ttl_ms, left_ms in found:
             if as_json:
                 print_json({"lease": lease_id, "ttl_ms": ttl_ms, "remaining_ms": left_ms})
             else:

@@ -8,18 +8,15 @@ from typing import Final
 import click
 
 from aspenfs.client.connection import KeyRecord
+from aspenfs.client.locks import ELECTIONS, LOCKS, TTL_MS_MIN, LockClaim, holders, owner, queue_prefix
 from aspenfs.console.amounts import TIME
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
 from aspenfs.console.watch_client import require_leader_option, watching_client
-from aspenfs.features.kv.cli.claims import LockClaim, follow
+from aspenfs.errors import InvalidArgument
 from aspenfs.features.kv.cli.lease import TTL
 from aspenfs.features.kv.cli.lock_runner import LockRunner
-from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.text import json_bytes
-
-LOCKS, ELECTIONS = b"locks/", b"elections/"
-_TTL_MS_MIN: Final = 2_000  # a shorter lease would not outlast a change of leader
 
 _HOLDING_HELP: Final = """\b
 COMMAND's environment:
@@ -39,14 +36,16 @@ Exit codes: that of COMMAND (128 + N if signal N ended it), or
 
 def _name(ctx: click.Context, param: click.Parameter, text: str) -> bytes:
     name = os.fsencode(text)
-    if len(name) > NAME_BYTES_MAX or {b"", b".", b".."} & set(name.split(b"/")):
-        raise click.BadParameter(f"use a name like backup or db/migration, of at most {NAME_BYTES_MAX} bytes")
+    try:
+        queue_prefix(LOCKS, name)
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error)) from None
     return name
 
 
 def _ttl(ctx: click.Context, param: click.Parameter, ttl_ms: int) -> int:
-    if ttl_ms < _TTL_MS_MIN:
-        raise click.BadParameter(f"the shortest is {_TTL_MS_MIN // 1000}s")
+    if ttl_ms < TTL_MS_MIN:
+        raise click.BadParameter(f"the shortest is {TTL_MS_MIN // 1000}s")
     return ttl_ms
 
 
@@ -103,8 +102,8 @@ def lock(
     Without COMMAND, print the fencing token and hold the lock until interrupted. Waiters are served in order.
     The lock is advisory: it excludes only other users of `aspen lock NAME`.
     """
-    owner = os.fsencode(f"pid {os.getpid()} on {os.uname().nodename}")
-    claim = LockClaim(settings, LOCKS + name + b"/", owner, ttl_ms)
+    with failures():
+        claim = LockClaim(settings.client, queue_prefix(LOCKS, name), owner(), ttl_ms)
     _hold(LockRunner(claim, f"the lock {escape_bytes(name)}"), command, timeout_s, as_json)
 
 
@@ -145,7 +144,8 @@ def campaign(
     Observers see VALUE, such as an address. Without COMMAND, print the fencing token and lead until
     interrupted.
     """
-    claim = LockClaim(settings, ELECTIONS + name + b"/", os.fsencode(value), ttl_ms)
+    with failures():
+        claim = LockClaim(settings.client, queue_prefix(ELECTIONS, name), os.fsencode(value), ttl_ms)
     _hold(LockRunner(claim, f"the leadership of {escape_bytes(name)}"), command, timeout_s, as_json)
 
 
@@ -156,14 +156,14 @@ def campaign(
 def leader(settings: GlobalOptions, name: bytes, as_json: bool) -> None:
     """Print the value of the leader of NAME; exit 1 without one."""
     with failures(), settings.client() as client:
-        claims = next(follow(client, ELECTIONS + name + b"/"))
-        if not claims:
+        holder = next(holders(client, queue_prefix(ELECTIONS, name)))
+        if holder is None:
             raise Failure(
                 f"the election {escape_bytes(name)} has no leader",
                 advice="`aspen election observe` waits for one",
                 name="NotFound",
             )
-        _print(claims[0], as_json)
+        _print(holder, as_json)
 
 
 @election.command()
@@ -177,11 +177,8 @@ def observe(settings: GlobalOptions, name: bytes, require_leader: bool, as_json:
     An empty line (null with --json) means that there is no leader.
     """
     with failures(), watching_client(settings, require_leader) as client:
-        printed = None
-        for claims in follow(client, ELECTIONS + name + b"/"):
-            if claims[:1] != printed:
-                printed = claims[:1]
-                _print(claims[0] if claims else None, as_json)
+        for holder in holders(client, queue_prefix(ELECTIONS, name)):
+            _print(holder, as_json)
 
 
 def _hold(holding: LockRunner, command: Sequence[str], timeout_s: float | None, as_json: bool) -> None:

@@ -22,20 +22,25 @@ import click
 
 from aspenfs import errors
 from aspenfs.client.connection import KeyRecord
+from aspenfs.client.locks import (
+    FIRST_ANSWER_S,
+    LOST_AT,
+    NOT_RENEWED,
+    SLEEP_S_MAX,
+    START_BEFORE,
+    LockClaim,
+    now_s,
+)
 from aspenfs.console.output import Failure, escape_bytes
-from aspenfs.features.kv.cli.claims import LockClaim, now_s
 from aspenfs.host import descendants
 
 EXIT_TIMEOUT, EXIT_LOST, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127  # as timeout(1)
 _SIGNALLED: Final = 128
-# Parts of a lease without a renewal. The command must be gone before the next holder can start.
-_START_BEFORE, _TERMINATE_AT, _KILL_AT = 0.5, 0.8, 0.95
+_KILL_AT: Final = 0.95  # of a lease without a renewal: the command must be gone before the next holder starts
 _LOOK_S: Final = 0.05  # between two looks at processes that are ending
-_SLEEP_S_MAX: Final = 2.0  # the timer of sigtimedwait(2) stands still while the host is suspended
 _LINGER_S: Final = 1.0  # for what a command leaves running to end by itself, such as the `tee` of its output
 _GRACE_S: Final = 2.0  # from SIGTERM to SIGKILL for those
 _STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-_FIRST_ANSWER_S: Final = 10.0  # even the shortest timeout waits so long to learn whether the lock is free
 _PASSED_ON: Final = (
     signal.SIGHUP,
     signal.SIGINT,
@@ -84,11 +89,11 @@ class LockRunner:
                 )
             if claim.failure is not None:
                 raise claim.failure
-            holder, wait_s = claim.holder, _FIRST_ANSWER_S
+            holder, wait_s = claim.holder, FIRST_ANSWER_S
             cause = "the cluster does not answer"
             if holder is not None and holder.key != claim.key:
                 cause, wait_s = f"it is held by {escape_bytes(holder.value or b'', limit=200)}", 0
-            elif holder is not None and claim.spent < _START_BEFORE:
+            elif holder is not None and claim.spent < START_BEFORE:
                 return holder
             if timeout_s is not None and now_s() - begun_s >= max(timeout_s, wait_s):
                 raise Failure(
@@ -130,7 +135,7 @@ class LockRunner:
             ):
                 os.kill(supervisor, received.si_signo)
         claim = self._claim
-        grace_s = (_KILL_AT - max(claim.spent, _TERMINATE_AT)) * claim.ttl_s
+        grace_s = (_KILL_AT - max(claim.spent, LOST_AT)) * claim.ttl_s
         _terminate(lambda: [pid for pid in descendants.find(inherited) if pid != supervisor], grace_s)
         descendants.end(spared=inherited)
         raise loss
@@ -180,22 +185,22 @@ class LockRunner:
 
     def _safe_s(self) -> float:
         """Returns the seconds until the lock must count as lost, unless its lease is renewed."""
-        return (_TERMINATE_AT - self._claim.spent) * self._claim.ttl_s
+        return (LOST_AT - self._claim.spent) * self._claim.ttl_s
 
     def _wait(self, seconds: float) -> signal.struct_siginfo | None:
         """Sleeps up to `seconds`, until a signal arrives, a child ends or the claim changes. Returns the
         signal if it is one to forward.
         """
-        received = signal.sigtimedwait(self._signals, min(max(seconds, 0), _SLEEP_S_MAX))
+        received = signal.sigtimedwait(self._signals, min(max(seconds, 0), SLEEP_S_MAX))
         # After SIGSTOP and SIGCONT beyond the timeout, Python returns an unfilled siginfo instead of None.
         if received is None or received.si_signo not in self._signals - {signal.SIGCHLD}:
             return None
         return received
 
     def _loss(self) -> Failure | None:
-        if self._claim.failure is None and self._claim.spent < _TERMINATE_AT:
+        if self._claim.failure is None and self._claim.spent < LOST_AT:
             return None
-        cause = self._claim.failure or "its lease could not be renewed in time"
+        cause = self._claim.failure or NOT_RENEWED
         advice = "" if self._claim.failure else "see `aspen status`; a longer --ttl outlasts longer outages"
         return Failure(f"lost {self._title}: {cause}", advice=advice, exit_code=EXIT_LOST, name="LockLost")
 

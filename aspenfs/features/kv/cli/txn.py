@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from aspenfs.client.connection import ControlResponse, KeyRecord, record
+from aspenfs.client.keys import TxnResult, txn_result
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_COMPARE_FAILED,
@@ -72,11 +72,10 @@ def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
         if not then and not else_:
             raise click.UsageError(f'{file or "stdin"}: nothing to do: no "then" and no "else"')
         with settings.client() as client:
-            answer = client.txn(compares, then, else_)
-        succeeded = answer.result["succeeded"]
-        _show(answer, then if succeeded else else_, as_json)
+            result = txn_result(client.txn(compares, then, else_))
+        _show(result, then if result.succeeded else else_, as_json)
         flush()
-    if not succeeded:
+    if not result.succeeded:
         sys.exit(EXIT_COMPARE_FAILED)
 
 
@@ -92,30 +91,26 @@ def _read(file: str | None) -> bytes:
     return source
 
 
-def _show(answer: ControlResponse, operations: Sequence[Body], as_json: bool) -> None:
+def _show(result: TxnResult, operations: Sequence[Body], as_json: bool) -> None:
     """Prints the results of the branch that ran: a line for each operation, with the records that it read
     below it.
     """
-    result = answer.result
-    found: dict[int, list[KeyRecord]] = {}
-    for item in answer.items:
-        found.setdefault(item["response"], []).extend(record(fields) for fields in item["records"])
     if as_json:
         responses: list[Body] = []
-        for number, (operation, response) in enumerate(zip(operations, result["responses"], strict=True)):
+        for operation, (key_count, records) in zip(operations, result.results, strict=True):
             body: Body = {"op": operation["op"]}
             if operation["op"] in ("get", "range"):
-                body["records"] = [record_json(one) for one in found.get(number, [])]
-            elif response is not None:
-                body["deleted"] = response["count"]
+                body["records"] = [record_json(one) for one in records]
+            elif key_count is not None:
+                body["deleted"] = key_count
             responses.append(body)
-        print_json({"succeeded": result["succeeded"], "revision": result["revision"], "responses": responses})
+        print_json({"succeeded": result.succeeded, "revision": result.revision, "responses": responses})
         return
-    branch, outcome = ("then", "succeeded") if result["succeeded"] else ("else", "compare failed")
-    print_bytes([f"{outcome}: revision {result['revision']}\n".encode()])
-    for number, (operation, response) in enumerate(zip(operations, result["responses"], strict=True)):
+    branch, outcome = ("then", "succeeded") if result.succeeded else ("else", "compare failed")
+    print_bytes([f"{outcome}: revision {result.revision}\n".encode()])
+    for operation, (key_count, records) in zip(operations, result.results, strict=True):
         subject = escape_bytes(operation["key"] if "key" in operation else operation["start"])
-        count = "" if response is None else f": {response['count']}"
+        count = "" if key_count is None else f": {key_count}"
         print_bytes([f"{branch} {operation['op']} {subject}{count}\n".encode()])
-        for one in found.get(number, []):
+        for one in records:
             print_bytes([f"  {escape_bytes(one.key)} {escape_bytes(one.value or b'')}\n".encode()])

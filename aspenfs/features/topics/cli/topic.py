@@ -1,6 +1,6 @@
 """The commands of `aspen topic`, with their help texts and tables.
 
-`input.py` reads standard input, `messages.py` sends requests and prints messages, `workers.py` consumes in a
+`input.py` reads standard input, `messages.py` prints messages, `workers.py` consumes in a
 group, and `options.py` has the shared options.
 """
 
@@ -11,6 +11,7 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from aspenfs.client.connection import ControlResponse
+from aspenfs.client.topics import TopicClient
 from aspenfs.console import output
 from aspenfs.console.amounts import TIME, exact_size, exact_time
 from aspenfs.console.options import json_option
@@ -19,7 +20,6 @@ from aspenfs.console.table import aligned, print_table
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli import workers as topic_workers
 from aspenfs.features.topics.cli.input import InputRecord
-from aspenfs.features.topics.cli.messages import TopicClient
 from aspenfs.features.topics.core import model
 
 if TYPE_CHECKING:
@@ -195,11 +195,13 @@ def publish(
     form = input.MessageFormat(os.fsencode(key), os.fsencode(separator), headers)
     try:
         with failures(), settings.client() as client:
-            link = TopicClient(client, name)
+            link = TopicClient(client, name, note=messages.note)
             link.call("show")  # a wrong name is reported before any input is read
             for records in _input(texts, file, null=null, is_text=is_text, has_keys=bool(separator)):
                 for batch in model.batches(form.messages(records)):
-                    answer = link.publish(batch, identity, (sequence or 0) + done)
+                    for message in batch:
+                        model.check_message(message)
+                    answer = link.publish([one._asdict() for one in batch], identity, (sequence or 0) + done)
                     done, skipped = done + len(batch), skipped + answer["repeated"]
                     for index, place in enumerate(answer["places"] if as_json else ()):
                         partition, offset = place or (None, None)
@@ -311,7 +313,7 @@ def consume(
             )
             topic_workers.work(job, workers, member, settings.client)
             return
-        link = TopicClient(client, name, lambda: follow)
+        link = TopicClient(client, name, lambda: follow, note=messages.note)
         found = link.call("show").result
         starts = [
             one["end" if from_end else "first"] if offset is None else offset for one in found["partitions"]
@@ -319,7 +321,7 @@ def consume(
         if partition is not None and partition >= len(starts):
             raise Failure(f"topic {name} has the partitions 0 to {len(starts) - 1}", name="NotFound")
         offsets = [start if partition in (None, index) else None for index, start in enumerate(starts)]
-        for message in link.read(found, offsets, follow=follow, count=count or 0):
+        for message in link.read(found, offsets, follow=follow, count=count or 0, after_batch=output.flush):
             print_message(link, message)
 
 
@@ -365,8 +367,9 @@ def dead(settings: "GlobalOptions", name: str, group: str, **form: bool) -> None
     (found,) = _call(settings, "groups", topic=name, group=group).items
     if found["dead"]:
         with failures(), settings.client() as client:
-            link = TopicClient(client, model.dead_topic(name, found["group"]))
-            for message in link.read(link.call("show").result, [found["dead_from"]], follow=False):
+            link = TopicClient(client, model.dead_topic(name, found["group"]), note=messages.note)
+            shown = link.call("show").result
+            for message in link.read(shown, [found["dead_from"]], follow=False, after_batch=output.flush):
                 print_message(link, message)
 
 

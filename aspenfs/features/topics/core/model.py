@@ -9,7 +9,15 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from aspenfs import errors
-from aspenfs.limits import KIB, MIB, NAME_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX
+from aspenfs.limits import (
+    KIB,
+    MIB,
+    NAME_BYTES_MAX,
+    TOPIC_BATCH_MESSAGES_MAX,
+    TOPIC_INLINE_BYTES_MAX,
+    TXN_BYTES_MAX,
+    TXN_OPS_MAX,
+)
 from aspenfs.text import json_bytes
 
 TOPICS_MAX: Final = 1_024  # without those for dead letters; a new leader reads them all
@@ -21,9 +29,9 @@ USERS_MAX: Final = 64  # entries in a list of publishers or consumers
 KEY_BYTES_MAX: Final = 1 * KIB
 HEADERS_MAX: Final = 32
 HEADER_BYTES_MAX: Final = 16 * KIB  # all names and values of one message
-INLINE_BYTES_MAX: Final = 256 * KIB  # a larger payload is stored as chunks
+INLINE_BYTES_MAX: Final = TOPIC_INLINE_BYTES_MAX
 PAYLOAD_BYTES_MAX: Final = 64 * MIB  # one transaction can release all of its chunks
-BATCH_MESSAGES_MAX: Final = 1_000
+BATCH_MESSAGES_MAX: Final = TOPIC_BATCH_MESSAGES_MAX
 BATCH_BYTES_MAX: Final = 900 * KIB  # by `weight`; the rest of a transaction is for the other rows
 SEGMENT_BYTES: Final = 64 * KIB  # of messages in one row, which is decoded to read any of them
 DELAY_MS_MAX: Final = 7 * 86_400_000  # of timeouts and delays

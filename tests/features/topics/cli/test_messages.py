@@ -1,6 +1,5 @@
 """`aspen topic` against a daemon that has no leader, or whose retention is faster than the reader."""
 
-import threading
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -9,9 +8,10 @@ from click.testing import CliRunner, Result
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
+from aspenfs.client import connection
+from aspenfs.client.topics import GroupConsumer, TopicClient
 from aspenfs.control.command import Call
-from aspenfs.features.topics.cli import messages as topic_messages
-from aspenfs.features.topics.cli import topic, workers
+from aspenfs.features.topics.cli import topic
 from tests.control.controlled import Daemon, short_directory
 
 SHOWN = {"id": 1, "partitions": [{"first": 0, "end": 5}]}
@@ -60,9 +60,8 @@ def test_a_terminal_gets_a_hint_how_to_end_the_input(
 
 
 def test_a_member_sends_heartbeats_and_its_fencing_does_not_stop_those_of_others() -> None:
-    job = workers.ConsumeJob("t", "g", "true", Mock(), 0, 0, follow=True)
-    worker = workers._Worker(job, "w", threading.Event())
-    worker._receive(Mock(call=Mock(return_value=Mock(result=7))), 1, 0)
+    worker = GroupConsumer("t", "g", "w")
+    worker.receive(Mock(call=Mock(return_value=Mock(result=7, items=[]))), 1, 0)
     client = Mock(call=Mock(side_effect=errors.Stale))
     worker.renew(client)
     client.call.assert_called_once_with("topic.heartbeat", topic="t", group="g", member=7)
@@ -75,9 +74,6 @@ def test_a_reader_reports_that_retention_has_removed_everything() -> None:
 
 def test_a_follower_waits_beyond_its_timeout_also_for_a_daemon_that_only_others_have_met() -> None:
     outage = [errors.Unreachable("gone"), errors.NotLeader("none"), errors.Unavailable("no copy")]
-    client = Mock(timeout_s=-1, greeting={}, call=Mock(side_effect=[*outage, "answer"]))
-    with patch.object(topic_messages, "_PAUSE_S", 0):
-        assert (
-            topic_messages.TopicClient(client, "t", lambda: True, has_answered=True).call("receive")
-            == "answer"
-        )
+    client = Mock(timeout_s=-1, has_answered=True, call=Mock(side_effect=[*outage, "answer"]))
+    with patch.object(connection, "_RETRY_SECONDS", 0):
+        assert TopicClient(client, "t", lambda: True).call("receive") == "answer"

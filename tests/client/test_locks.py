@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
+from aspenfs.client import locks
 from aspenfs.console.options import GlobalOptions
-from aspenfs.features.kv.cli import claims
 from aspenfs.kv.memory_store import MemoryStore
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
 
@@ -44,12 +44,11 @@ def test_a_claim_outlives_its_ttl_until_it_is_released(
     store: type[MemoryStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     time, changed = Time(), threading.Event()
-    monkeypatch.setattr(claims, "time", time)
+    monkeypatch.setattr(locks, "time", time)
     with short_directory() as directory, Daemon(directory / "ctl.sock", store=store):
-        claim = claims.LockClaim(
-            GlobalOptions(str(directory), DEADLINE_SECONDS), b"locks/a/", b"me", TTL_S * 1000
+        claim = locks.LockClaim(
+            GlobalOptions(str(directory), DEADLINE_SECONDS).client, b"locks/a/", b"me", TTL_S * 1000
         )
-        assert claim.release()
         others = set(threading.enumerate())
         claim.start(changed.set)
         try:
@@ -57,7 +56,7 @@ def test_a_claim_outlives_its_ttl_until_it_is_released(
             assert claim.holder is not None
             assert claim.holder.key == claim.key
             assert time.stopped.wait(DEADLINE_SECONDS)
-            assert claim.spent == pytest.approx(1 / claims.RENEWALS_PER_TTL)
+            assert claim.spent == pytest.approx(1 / locks.RENEWALS_PER_TTL)
         finally:
             claim.release()
             time.resumed.set()

@@ -1,0 +1,71 @@
+"""The examples of docs/python.md, and topics through `aspenfs.client`, on one mount."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from aspenfs.client import Client
+from tests.mount.mounting import Mount
+
+pytestmark = pytest.mark.mount
+
+PAGE = (Path(__file__).parents[2] / "docs/python.md").read_text(encoding="utf-8")
+SERVICE, *EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def alone():
+    """Not the shared mount: a topic raises the feature level."""
+    mount = Mount()
+    try:
+        yield mount.start()
+    finally:
+        mount.close()
+
+
+def test_the_examples_run(alone, monkeypatch, capsys):
+    monkeypatch.setenv("ASPEN_STATE_DIR", str(alone.state))
+    alone.aspen("topic", "create", "jobs")
+    for example in EXAMPLES:
+        exec(example, {})
+    assert re.sub(r"(?m)^\d+ ", "", capsys.readouterr().out).splitlines() == [
+        "b'jobs/1' b'new'",
+        "b'jobs/1' deleted",
+        "b'resize 1.png' {'from': b'web'} 1",
+        "b'stop' {'from': b'web'} 1",
+    ]
+
+
+def test_a_service_a_consumer_and_a_lock_go_on_after_a_crash(alone):
+    alone.aspen("topic", "create", "t")
+    alone.aspen("topic", "group", "create", "t", "g", "--mode", "partitioned")
+    environment, large = {**os.environ, **alone.environment}, os.urandom(300_000)
+    command = [sys.executable, "-c", SERVICE]
+    with (
+        subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as service,
+        Client(alone.state) as aspen,
+    ):
+        try:
+            assert service.stdout.readline() == "the greeting is hello\n"
+            topic = aspen.topic("t")
+            messages = topic.consume("g")
+            assert topic.publish("first") == [(0, 0)]
+            assert topic.nack(next(messages))
+            with aspen.lock("l", ttl_s=600):
+                alone.crash()
+                alone.aspen("kv", "put", "svc/greeting", "hi")
+                assert service.stdout.readline() == "the greeting is hi\n"
+                assert topic.publish(large) == [(0, 1)]
+                for expected in [(b"first", 2), (large, 1)]:
+                    message = next(messages)
+                    assert (message.payload, message.attempt) == expected
+                    assert (topic.ack(message), topic.ack(message)) == (True, False)
+        finally:
+            service.kill()
+        aspen.close()
+        assert list(messages) == []
+        assert b'"members": []' in alone.aspen("topic", "groups", "t", "--json").replace(b'":[', b'": [')
