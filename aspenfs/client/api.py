@@ -257,7 +257,7 @@ class Topic:
 
     def consume(self, group: str) -> Generator[Message, None, None]:
         """Yields this consumer's share of the messages of a group, one at a time, through any outage. A
-        missing group is created.
+        missing group is created, if the user may do that.
 
         A thread keeps the message reserved until the loop goes on. Call `ack` or `nack` before that, or the
         message is delivered again.

@@ -1,5 +1,6 @@
 """The examples of docs/python.md, and topics through `aspenfs.client`, on one mount."""
 
+import json
 import os
 import re
 import subprocess
@@ -15,6 +16,8 @@ pytestmark = pytest.mark.mount
 
 PAGE = (Path(__file__).parents[2] / "docs/python.md").read_text(encoding="utf-8")
 SERVICE, *EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+# It imports first, because the checkout may be closed to other users.
+AS_NOBODY = "import os, aspenfs.client.api; os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
 
 
 @pytest.fixture(scope="module")
@@ -40,11 +43,11 @@ def test_the_examples_run(alone, monkeypatch, capsys):
     ]
 
 
-def test_a_service_a_consumer_and_a_lock_go_on_after_a_crash(alone):
+def test_a_service_of_nobody_a_consumer_and_a_lock_go_on_after_a_crash(alone):
     alone.aspen("topic", "create", "t")
     alone.aspen("topic", "group", "create", "t", "g", "--mode", "partitioned")
     environment, large = {**os.environ, **alone.environment}, os.urandom(300_000)
-    command = [sys.executable, "-c", SERVICE]
+    command = [sys.executable, "-c", AS_NOBODY + SERVICE]
     with (
         subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as service,
         Client(alone.state) as aspen,
@@ -68,4 +71,4 @@ def test_a_service_a_consumer_and_a_lock_go_on_after_a_crash(alone):
             service.kill()
         aspen.close()
         assert list(messages) == []
-        assert b'"members": []' in alone.aspen("topic", "groups", "t", "--json").replace(b'":[', b'": [')
+        assert json.loads(alone.aspen("topic", "groups", "t", "--json"))["members"] == []
