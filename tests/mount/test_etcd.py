@@ -166,6 +166,9 @@ def test_errors_have_the_codes_and_texts_of_etcd(etcd):
         (etcd("auth/authenticate"), 9, "authentication is not enabled"),
     ]:
         assert (answer["code"], answer["message"]) == (code, f"etcdserver: {text}")
+    rest = {"request_delete_range": {"key": "zz", "range_end": "\0"}}
+    assert etcd("kv/txn", success=[rest, put("zzz")])["succeeded"]
+    assert list(etcd("kv/deleterange", key="e" * 5000)) == ["header"]
     assert etcd("kv/put", key="e", misspelt=True)["code"] == 3
     assert etcd("kv/put", key="e", headers={"Origin": "http://example.org"})["code"] == 7
     assert etcd("maintenance/defragment")["code"] == 12

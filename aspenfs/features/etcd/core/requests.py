@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from aspenfs.features.etcd.core.messages import pb
 from aspenfs.features.etcd.core.status import invalid, unimplemented
-from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 
 Row = Sequence[Any]
 KEY, VALUE, CREATE, MOD, VERSION, LEASE = 0, 1, 3, 4, 5, 6  # places in a row
@@ -29,7 +29,9 @@ _RESULTS: Final = ((operator.eq, "="), (operator.gt, ">"), (operator.lt, "<"), (
 
 def span(key: bytes, range_end: bytes) -> dict[str, Any]:
     """Converts etcd's range, whose end is empty for one key and a zero byte for all following keys."""
-    return {"start": key, "end": b"" if range_end == b"\0" else range_end or key + b"\0"}
+    end = b"" if range_end == b"\0" else range_end or key + b"\0"
+    # No key is longer than these bounds, so the range keeps its keys.
+    return {"start": key[: KEY_BYTES_MAX + 1], "end": end[: KEY_BYTES_MAX + 1]}
 
 
 def key_value(row: Row, *, keys_only: bool = False) -> Any:
@@ -104,7 +106,8 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
                 new_puts = {operation.request_put.key}
             case "request_delete_range":
                 request = operation.request_delete_range
-                new_deletes = [span(request.key, request.range_end)]
+                # As in etcd, a deletion up to the end of all keys overlaps nothing.
+                new_deletes = [] if request.range_end == b"\0" else [span(request.key, request.range_end)]
             case "request_txn":
                 then, else_ = _writes(operation.request_txn.success), _writes(operation.request_txn.failure)
                 new_puts, new_deletes = then[0] | else_[0], then[1] + else_[1]
@@ -116,7 +119,7 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
 
 
 def _overlap(keys: set[bytes], spans: Sequence[dict[str, Any]]) -> bool:
-    return any(one["start"] <= key and (not one["end"] or key < one["end"]) for one in spans for key in keys)
+    return any(one["start"] <= key < one["end"] for one in spans for key in keys)
 
 
 # --- compares ---

@@ -109,13 +109,14 @@ class _Stream:
         if not set(request.filters) <= {pb.FilterType.NOPUT, pb.FilterType.NODELETE}:
             raise unimplemented("this filter")
         keys, refusal = span(request.key or b"\0", request.range_end), ""
-        if keys["end"] and keys["start"] >= keys["end"]:
+        if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             refusal = "mvcc: watcher range is empty"
         elif request.watch_id and request.watch_id in self.watches:
             refusal = "mvcc: duplicate watch ID provided on the WatchStream"
         elif request.start_revision < 0:
             refusal = translate(errors.Compacted(0)).text
         if refusal:
+            await self.link.refresh_view()
             self.send(
                 self.link.view["revision"], _NO_WATCH, created=True, canceled=True, cancel_reason=refusal
             )
