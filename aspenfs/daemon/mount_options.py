@@ -34,7 +34,10 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
 PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
-REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes", "etcd")
+REMEMBERED = (
+    "metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes",
+    "etcd", "etcd_cert", "etcd_key",
+)  # fmt: skip
 _FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
 HOOKS_FILE = "/etc/aspenfs/hooks.toml"
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
@@ -73,7 +76,9 @@ class MountOptions:
     http: str | None = None  # HOST:PORT of the HTTP address
     http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
     http_key: str | None = None  # and of the certificate's key
-    etcd: str | None = None  # HOST:PORT of a loopback address that serves etcd's API
+    etcd: str | None = None  # HOST:PORT at which etcd's API is served
+    etcd_cert: str | None = None  # as for http; with it, clients need a token
+    etcd_key: str | None = None
     unseal: str | None = None  # file with the key material that unseals the secrets at startup
     hooks: str = HOOKS_FILE  # what hooks may do on this host
     upload: Literal["behind", "through"] | None = None  # with an object store; None: the cluster's setting
@@ -164,7 +169,8 @@ def parse_mount(
             **given_options([join_options(kept)]),
             **given,
         }
-        _check_http(values.get("http"), values.get("http_cert"), values.get("http_key"))
+        _check_tls("http", values, "other hosts would send their tokens in clear")
+        _check_tls("etcd", values, "other hosts could read and change all keys")
     except errors.InvalidArgument as error:
         if not kept:
             raise
@@ -238,13 +244,14 @@ def _key(word: str) -> str:
 def _inherited(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
     """Returns the options that a mount with `words` inherits from the previous one.
 
-    Clearing the HTTP address, its certificate or its key clears both the certificate and the key.
+    Clearing an address, its certificate or its key clears both the certificate and the key.
     """
     replaced = {_key(word) for word in words}
     if "noacl" in replaced:
         replaced.add("acl")
-    if {"http=", "http_cert=", "http_key="} & {*words}:
-        replaced |= {"http_cert", "http_key"}
+    for name in ("http", "etcd"):
+        if {f"{name}=", f"{name}_cert=", f"{name}_key="} & {*words}:
+            replaced |= {f"{name}_cert", f"{name}_key"}
     return [word for word in last_words if is_remembered(word) and _key(word) not in replaced]
 
 
@@ -445,33 +452,26 @@ def _http(key: str, text: str) -> str:
 
 
 def _etcd(key: str, text: str) -> str:
-    from aspenfs.cluster.peers import addresses  # imported late: it loads trio
-
     if not re.search(r"(^[^:]+|\]):0*[1-9]\d*$", text):
         raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:2379; not {text!r}")
-    where = addresses.parse(_address("listen", text), listen=True)
-    if not where.is_loopback:
-        raise errors.InvalidArgument(
-            f"option {key}={where}: etcd's API has no TLS and no logins, so it needs a loopback address, "
-            "such as 127.0.0.1:2379"
-        )
-    return str(where)
+    return _address("listen", text)
 
 
-def _check_http(where: str | None, certificate: str | None, key: str | None) -> None:
-    """Raises InvalidArgument unless `http`, `http_cert` and `http_key` form a valid combination."""
+def _check_tls(name: str, values: Mapping[str, Any], danger: str) -> None:
+    """Raises InvalidArgument unless the options NAME, NAME_cert and NAME_key form a valid combination."""
+    where, certificate, key = values.get(name), values.get(f"{name}_cert"), values.get(f"{name}_key")
     if (certificate is None) != (key is None):
-        raise errors.InvalidArgument("options http_cert and http_key belong together: give both")
+        raise errors.InvalidArgument(f"options {name}_cert and {name}_key belong together: give both")
     if certificate is not None:
         if where is None:
-            raise errors.InvalidArgument("option http_cert needs an address: http=HOST:PORT")
+            raise errors.InvalidArgument(f"option {name}_cert needs an address: {name}=HOST:PORT")
     elif where is not None:
         from aspenfs.cluster.peers import addresses  # imported late: it loads trio
 
         if not addresses.parse(where, listen=True).is_loopback:
             raise errors.InvalidArgument(
-                f"option http={where}: other hosts would send their tokens in clear; give http_cert= and "
-                "http_key= too, or a loopback address"
+                f"option {name}={where}: {danger}; give {name}_cert= and {name}_key= too, "
+                "or a loopback address"
             )
 
 
@@ -534,6 +534,8 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "http_cert": ("http_cert", _absolute),
     "http_key": ("http_key", _absolute),
     "etcd": ("etcd", _etcd),
+    "etcd_cert": ("etcd_cert", _absolute),
+    "etcd_key": ("etcd_key", _absolute),
     "unseal": ("unseal", _absolute),
     "hooks": ("hooks", _absolute),
     "upload": ("upload", _choice(("behind", "through"))),

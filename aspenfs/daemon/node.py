@@ -199,6 +199,7 @@ class Node:
                 succession=takeover,
                 unseal=options.unseal,
                 etcd=options.etcd,
+                etcd_tls=tuple(filter(None, (options.etcd_cert, options.etcd_key))),
                 hooks_file=options.hooks,
                 usage=chunks.usage,
                 directory=directory.path,

@@ -71,6 +71,7 @@ class Resources:
     succession: Succession | None = None  # None: the mount has no keeper
     unseal: str | None = None  # file with what opens the secrets at the start
     etcd: str | None = None  # HOST:PORT at which etcd's API is served
+    etcd_tls: Sequence[str] = ()  # the files of its certificate and key; with them it requires tokens
     hooks_file: str = ""  # says what hooks may do on this host
     cluster: str = ""  # its name, a slash, and its id in hex
     release: str = ""  # that this node runs

@@ -7,16 +7,19 @@ import os
 import select
 import signal
 import socket
+import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from aspenfs import errors
-from aspenfs.daemon.mount_options import given_options
+from aspenfs.daemon.mount_options import parse_mount
 from tests.mount.mounting import Mount, alive, wait_for
+from tests.web.test_certificate import make
 
 BYTES = {"key", "range_end", "value", "name", "keys"}
 
@@ -24,7 +27,9 @@ BYTES = {"key", "range_end", "value", "name", "keys"}
 def convert(value, code, name=""):
     """Applies `code` to the fields that are bytes in the API."""
     if isinstance(value, dict):
-        return {field: convert(one, code, field) for field, one in value.items()}
+        return {
+            field: convert(one, code, "" if "password" in value else field) for field, one in value.items()
+        }
     if isinstance(value, list):
         return [convert(one, code, name) for one in value]
     return code(value.encode()).decode() if name in BYTES and value is not True else value
@@ -35,6 +40,7 @@ class Etcd:
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.where = f"127.0.0.1:{free.getsockname()[1]}"
         self.mount = Mount(f"etcd={self.where}")
+        self.connect = partial(http.client.HTTPConnection, self.where, timeout=30)
         self.kv, self.command = self.mount.mountpoint / "kv", ["etcdctl", f"--endpoints={self.where}"]
 
     def ctl(self, *arguments):
@@ -43,7 +49,7 @@ class Etcd:
 
     @contextmanager
     def post(self, path, *requests, headers=()):
-        with closing(http.client.HTTPConnection(self.where, timeout=30)) as connection:
+        with closing(self.connect()) as connection:
             body = "".join(json.dumps(convert(one, base64.b64encode)) for one in requests)
             connection.request("POST", f"/v3/{path}", body, dict(headers))
             yield connection
@@ -86,10 +92,12 @@ def put(key, value="", **options):
     return {"request_put": {"key": key, "value": value, **options}}
 
 
-@pytest.mark.parametrize("where", ["*:2379", "192.0.2.1:2379", "127.0.0.1", "127.0.0.1:0"])
-def test_the_address_is_on_loopback_and_has_a_port(where):
-    with pytest.raises(errors.InvalidArgument, match="option etcd"):
-        given_options([f"etcd={where}"])
+@pytest.mark.parametrize(
+    "where", ["*:2379", "192.0.2.1:2379", "127.0.0.1", "127.0.0.1:0", "[::1]:1,etcd_key=/a"]
+)
+def test_the_address_has_a_port_and_beyond_loopback_a_certificate(where):
+    with pytest.raises(errors.InvalidArgument, match=r"options? etcd"):
+        parse_mount("demo", "/mnt", [f"etcd={where}"], environ={}, uid=0)
 
 
 def test_keys_are_files(etcd):
@@ -240,6 +248,66 @@ def test_the_server_is_restarted_and_ends_with_its_daemon(etcd):
     etcd.mount.crash()
     assert not alive(second)
     etcd.put("again")
-    third = etcd.server_pid()
+
+
+POLICY = """
+path "keys/app/*" { capabilities = ["create", "update", "read", "list", "delete"] }
+path "keys/app/sub/é" { capabilities = ["deny"] }
+path "keys/drop/*" { capabilities = ["create", "update"] }
+path "etcd/leases" { capabilities = ["update"] }
+"""
+
+
+def test_with_a_certificate_policies_decide(etcd, tmp_path):
+    mount = etcd.mount
+    lease = etcd("lease/grant", TTL=600)["ID"]
+    etcd.put("other", lease=lease)
+    make(tmp_path / "a", "localhost")
+    mount.aspen("secrets", "init")
+    mount.aspen("secrets", "policy", "put", "app", "-", stdin=POLICY.encode())
+    mount.aspen("secrets", "write", "sys/auth/userpass", "type=userpass")
+    mount.aspen("secrets", "write", "auth/userpass/users/ann", "password=word", "token_policies=app")
+    mount.restart("-o", f"etcd_cert={tmp_path}/a.crt,etcd_key={tmp_path}/a.key")
+    where = etcd.where.replace("127.0.0.1", "localhost")
+    context = ssl.create_default_context(cafile=tmp_path / "a.crt")
+    etcd.connect = partial(http.client.HTTPSConnection, where, timeout=30, context=context)
+    etcd.command = ["etcdctl", f"--endpoints=https://{where}", f"--cacert={tmp_path}/a.crt"]
+
+    assert etcd("kv/range", key="app/a")["message"] == "etcdserver: user name is empty"
+    assert etcd("kv/range", key="app/a", headers={"Authorization": "wrong"})["code"] == 16
+    assert "authentication failed" in etcd.ctl("--user=ann:wrong", "get", "app/a")
+    assert etcd.ctl("--user=ann:word", "put", "app/a", "1") == "OK\n"
+    with etcd.post("auth/authenticate", {"name": "ann", "password": "word"}) as connection:
+        token = json.load(connection.getresponse())["token"]
+    ann = partial(etcd, headers={"Authorization": token})
+    assert "permission denied" in etcd.ctl(f"--user=@token:{token}", "watch", "other")
+    assert ann("kv/range", key="app/a", range_end="app/b")["count"] == "1"
+    assert "code" not in ann("kv/put", key="drop/a")
+    assert "key" in ann("lock/lock", name="app/lock")
+    for path, request in [
+        ("kv/range", {"key": "other"}),
+        ("kv/range", {"key": "app/", "range_end": "app0"}),  # a rule denies one of its keys
+        ("kv/range", {"key": "app/a", "range_end": "\0"}),
+        ("kv/put", {"key": "drop/a", "prev_kv": True}),
+        ("kv/deleterange", {"key": "app/sub/é"}),
+        ("kv/txn", {"compare": [{"key": "other"}]}),
+        ("kv/txn", {"failure": [{"request_txn": {"success": [put("other")]}}]}),
+        ("kv/compaction", {"revision": 1}),
+        ("lease/revoke", {"ID": lease}),
+        ("lease/timetolive", {"ID": lease, "keys": True}),
+        ("lock/unlock", {"key": "other"}),
+        ("election/observe", {"name": "vote"}),
+    ]:
+        assert ann(path, **request).get("code") == 7, (path, request)
+
+    create = {"create_request": {"key": "app/a"}}
+    with etcd.post("watch", create, headers={"Authorization": token}) as watch, watch.getresponse() as lines:
+        assert json.loads(lines.readline())["result"]["created"]
+        mount.aspen("secrets", "policy", "put", "app", "-", stdin=POLICY.replace("keys/app", "none").encode())
+        assert json.loads(lines.readline())["error"]["grpc_code"] == 7
+
+
+def test_the_server_ends_with_the_mount(etcd):
+    last = etcd.server_pid()
     etcd.mount.stop()
-    assert not alive(third)
+    assert not alive(last)

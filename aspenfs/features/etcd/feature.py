@@ -21,15 +21,16 @@ def _make(resources: Resources) -> EtcdSupervisor | None:
         return None
     from aspenfs.features.etcd.service.supervisor import EtcdSupervisor
 
-    return EtcdSupervisor(resources.etcd, resources.directory)
+    return EtcdSupervisor(resources.etcd, resources.etcd_tls, resources.directory)
 
 
 def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping[str, Command]:
     if supervisor is None:
         return {}
     from aspenfs.features.etcd.service.methods import etcd_commands
+    from aspenfs.features.etcd.service.permits import permit_commands
 
-    return etcd_commands(resources)
+    return etcd_commands(resources) | permit_commands(resources)
 
 
 async def _begin(resources: Resources, supervisor: EtcdSupervisor | None) -> None:
@@ -48,7 +49,7 @@ def _problems(supervisor: EtcdSupervisor | None) -> Sequence[ClusterProblem]:
 
 FEATURE: Final = Feature(
     name="etcd",
-    requires=("kv",),
+    requires=("kv", "secrets"),
     make_service=_make,
     control=_control,
     begin=_begin,

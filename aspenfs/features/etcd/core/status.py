@@ -19,6 +19,7 @@ class StatusCode(IntEnum):
     OUT_OF_RANGE = 11
     UNIMPLEMENTED = 12
     UNAVAILABLE = 14
+    UNAUTHENTICATED = 16
 
 
 class EtcdError(Exception):

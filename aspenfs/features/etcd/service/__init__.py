@@ -1,3 +1,3 @@
-"""The server of etcd's API. `supervisor.py` and `methods.py` run in the daemon, the rest in the server's own
-process, on asyncio.
+"""The server of etcd's API. `supervisor.py`, `methods.py` and `permits.py` run in the daemon, the rest in
+the server's own process, on asyncio.
 """

@@ -5,12 +5,13 @@ Cluster, Maintenance and Auth.
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
-from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.features.etcd.core import rights
 from aspenfs.features.etcd.core.messages import pb
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, no_leader, translate, unimplemented
+from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.features.etcd.service.keys import KeyService
 from aspenfs.features.etcd.service.locks import LockService
@@ -23,10 +24,13 @@ _TTL_S_MIN: Final = 2  # a shorter lease is granted this long, as by etcd
 
 
 class EtcdApi:
-    """All methods of the API. `url` is the address at which this node serves it."""
+    """All methods of the API. `url` is the address at which this node serves it. If that is HTTPS, all
+    calls are checked.
+    """
 
     def __init__(self, link: DaemonLink, url: str) -> None:
         self._link, self._url = link, url
+        self.is_checked = url.startswith("https:")
         keys = KeyService(link)
         locks = LockService(link, keys)
         self._handlers: dict[str, Callable[[Any], Any]] = {
@@ -35,7 +39,6 @@ class EtcdApi:
             "DeleteRange": keys.delete_range,
             "Txn": keys.txn,
             "Compact": keys.compact,
-            "Watch": partial(watch, link),
             "LeaseGrant": self._grant,
             "LeaseRevoke": self._revoke,
             "LeaseKeepAlive": self._keep_alive,
@@ -44,7 +47,6 @@ class EtcdApi:
             "MemberList": self._members,
             "Status": self._status,
             "Alarm": self._alarms,
-            "Authenticate": self._authenticate,
             "AuthStatus": self._auth_status,
             "Lock": locks.lock,
             "Unlock": locks.unlock,
@@ -57,47 +59,62 @@ class EtcdApi:
 
     @property
     def is_leaderless(self) -> bool:
-        return self._link.is_leaderless
+        return self._link.lost_leader.is_set()
 
-    async def call(self, method: str, request: Any, *, needs_leader: bool) -> Any:
+    def caller(self, token: str, remote: str, *, needs_leader: bool) -> EtcdCaller:
+        return EtcdCaller(self._link, token, remote, is_checked=self.is_checked, needs_leader=needs_leader)
+
+    async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Returns the response of a method that has one. Raises EtcdError."""
-        if needs_leader and self.is_leaderless:
+        if caller.needs_leader and self.is_leaderless:
             raise no_leader()
         try:
+            if method == "Authenticate":
+                token = await caller.log_in(request.name, request.password)
+                return pb.AuthenticateResponse(header=await self._header(), token=token)
+            if method != "AuthStatus":
+                await caller.check(rights.needs(method, request))
             return await self._handlers[method](request)
         except errors.AspenError as error:
             raise translate(error) from None
 
-    async def stream(
-        self, method: str, request: Any, send: Callable[[Any], Any], *, needs_leader: bool
-    ) -> None:
+    async def stream(self, method: str, request: Any, send: Callable[[Any], Any], caller: EtcdCaller) -> None:
         """Awaits `send` for each response of a method that has a stream of them. Raises EtcdError.
 
-        `request` is an async iterator if the method takes a stream.
+        `request` is an async iterator if the method takes a stream. The stream ends when the caller loses its
+        rights, or a leader that it needs.
         """
-        if needs_leader and self.is_leaderless:
+        if caller.needs_leader and self.is_leaderless:
             raise no_leader()
+        needs = [] if method == "Watch" else list(rights.needs(method, request))
+
+        async def forward() -> None:
+            await caller.check(needs)
+            source = (
+                watch(self._link, request, caller) if method == "Watch" else self._handlers[method](request)
+            )
+            async with aclosing(source) as responses:
+                async for response in responses:
+                    await send(response)
+
+        async def require_leader() -> None:
+            await self._link.lost_leader.wait()
+            raise no_leader()
+
+        tasks = [asyncio.create_task(forward())]
+        if caller.is_checked:
+            tasks.append(asyncio.create_task(caller.keep_checking(needs)))
+        if caller.needs_leader:
+            tasks.append(asyncio.create_task(require_leader()))
         try:
-            async with (
-                asyncio.timeout(None) as leader,
-                aclosing(self._handlers[method](request)) as responses,
-            ):
-
-                def end() -> None:
-                    self._link.on_leaderless.discard(end)
-                    leader.reschedule(0)
-
-                if needs_leader:
-                    self._link.on_leaderless.add(end)
-                try:
-                    async for response in responses:
-                        await send(response)
-                finally:
-                    self._link.on_leaderless.discard(end)
-        except TimeoutError:
-            raise no_leader() from None
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
         except errors.AspenError as error:
             raise translate(error) from None
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _header(self) -> Any:
         return self._link.header((await self._link.refresh_view())["revision"])
@@ -190,8 +207,5 @@ class EtcdApi:
         alarms = [pb.AlarmMember(memberID=view["node"], alarm=pb.AlarmType.NOSPACE)] if is_shown else []
         return pb.AlarmResponse(header=header, alarms=alarms)
 
-    async def _authenticate(self, request: Any) -> Any:
-        raise EtcdError(StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
-
     async def _auth_status(self, request: Any) -> Any:
-        return pb.AuthStatusResponse(header=await self._header(), enabled=False)
+        return pb.AuthStatusResponse(header=await self._header(), enabled=self.is_checked)

@@ -108,8 +108,7 @@ class DaemonLink:
         self._calls = _Pool(path, _CALL_CONNECTIONS_MAX)
         self.start_watch = _Pool(path, _WATCH_CONNECTIONS_MAX).start
         self.view: Mapping[str, Any] = {}
-        self.is_leaderless = False  # for longer than an election takes
-        self.on_leaderless: set[Callable[[], object]] = set()
+        self.lost_leader = asyncio.Event()  # is set while there is none, for longer than an election takes
 
     async def call(
         self, method: str, params: Mapping[str, Any], on_item: Callable[[Any], object] = lambda item: None
@@ -147,14 +146,14 @@ class DaemonLink:
         return self.view
 
     async def follow_view(self) -> None:
-        """Keeps `view` and `is_leaderless` current, until cancelled."""
+        """Keeps `view` and `lost_leader` current, until cancelled."""
         leaderless_s = 0.0
         while True:
             await asyncio.sleep(_VIEW_S)
             with suppress(errors.AspenError):
                 await self.refresh_view()
             leaderless_s = 0.0 if self.view["leader"] else leaderless_s + _VIEW_S
-            self.is_leaderless = leaderless_s >= CONTROL_LEADERLESS_SECONDS
-            if self.is_leaderless:
-                for callback in list(self.on_leaderless):
-                    callback()
+            if leaderless_s >= CONTROL_LEADERLESS_SECONDS:
+                self.lost_leader.set()
+            else:
+                self.lost_leader.clear()

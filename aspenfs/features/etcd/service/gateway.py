@@ -16,8 +16,10 @@ from google.protobuf import json_format
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
 from aspenfs.features.etcd.service.api import REQUEST_BYTES_MAX, VERSION, EtcdApi
+from aspenfs.features.etcd.service.callers import EtcdCaller
 
 _BODY_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX  # base64 and names make JSON larger
+_IDLE_S: Final = 300  # after which a connection without a running request is closed
 _READ_BYTES: Final = 65_536
 _HTTP_STATUS: Final = {
     StatusCode.UNKNOWN: 500,
@@ -30,6 +32,7 @@ _HTTP_STATUS: Final = {
     StatusCode.OUT_OF_RANGE: 400,
     StatusCode.UNIMPLEMENTED: 501,
     StatusCode.UNAVAILABLE: 503,
+    StatusCode.UNAUTHENTICATED: 401,
 }
 _PATHS: Final = {method.gateway_path: name for name, method in METHODS.items()} | {
     "kv/lease/revoke": "LeaseRevoke",
@@ -70,14 +73,13 @@ def _encode(fields: Any) -> bytes:
 
 
 class GatewayConnection:
-    """One client of the gateway. `first` is what has been read from it already."""
+    """One client of the gateway, at the address `remote`."""
 
     def __init__(
-        self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes
-    ):
-        self._api, self._reader, self._writer = api, reader, writer
+        self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, remote: str
+    ) -> None:
+        self._api, self._reader, self._writer, self._remote = api, reader, writer, remote
         self._http = h11.Connection(h11.SERVER)
-        self._http.receive_data(first)
 
     async def serve(self) -> None:
         """Answers requests until the client leaves or breaks the protocol."""
@@ -92,7 +94,8 @@ class GatewayConnection:
 
     async def _next_event(self) -> Any:
         while (event := self._http.next_event()) is h11.NEED_DATA:
-            self._http.receive_data(await self._reader.read(_READ_BYTES))
+            async with asyncio.timeout(_IDLE_S):
+                self._http.receive_data(await self._reader.read(_READ_BYTES))
         return event
 
     async def _body(self) -> bytes:
@@ -126,20 +129,22 @@ class GatewayConnection:
         if request.method != b"POST" or path not in _ROUTES:
             raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
         name, needs_leader = _ROUTES[path], headers.get(b"grpc-metadata-hasleader") == b"true"
+        token = headers.get(b"authorization", b"").decode(errors="replace")
+        caller = api.caller(token, self._remote, needs_leader=needs_leader)
         method = METHODS[name]
         messages = _parse(body, method.request)
         if method.streams_requests:
-            return await self._while_connected(self._stream(name, _each(messages), needs_leader))
+            return await self._while_connected(self._stream(name, _each(messages), caller))
         message = next(messages)
         if next(messages, None) is not None:
             raise invalid("this method takes one request")
         if method.streams_responses:
-            return await self._while_connected(self._stream(name, message, needs_leader))
-        call = api.call(name, message, needs_leader=needs_leader)
+            return await self._while_connected(self._stream(name, message, caller))
+        call = api.call(name, message, caller)
         may_wait = name in ("Lock", "Campaign")
         return await self._respond(200, _fields(await (self._while_connected(call) if may_wait else call)))
 
-    async def _stream(self, name: str, request: Any, needs_leader: bool) -> None:
+    async def _stream(self, name: str, request: Any, caller: EtcdCaller) -> None:
         async def send(fields: Any) -> None:
             is_first = self._http.our_state is h11.SEND_RESPONSE
             head = [h11.Response(status_code=200, headers=[_JSON])] if is_first else []
@@ -147,7 +152,7 @@ class GatewayConnection:
 
         try:
             await self._api.stream(
-                name, request, lambda response: send({"result": _fields(response)}), needs_leader=needs_leader
+                name, request, lambda response: send({"result": _fields(response)}), caller
             )
         except EtcdError as error:
             if self._http.our_state is h11.SEND_RESPONSE:

@@ -20,6 +20,7 @@ from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.peers import addresses
 from aspenfs.host import installation_guard
 from aspenfs.host.paths import StateDirectory
+from aspenfs.web.certificate import ReloadingCertificate
 
 log = logging.getLogger(__name__)
 
@@ -30,18 +31,24 @@ _STEADY_S: Final = 10.0  # a process that has run this long did not end early
 
 
 class EtcdSupervisor:
-    def __init__(self, where: str, directory: Path) -> None:
+    def __init__(self, where: str, tls: Sequence[str], directory: Path) -> None:
         self._where, self._control_socket = where, StateDirectory(directory).control_socket
+        self._tls = tls
         self._failure = ""  # why no process runs
 
     async def listen(self) -> None:
-        """Binds the address. Raises Busy if that fails."""
+        """Binds the address. Raises Busy if that fails, and InvalidArgument for a bad certificate."""
+        if self._tls:
+            ReloadingCertificate(*self._tls)
         host, port = addresses.parse(self._where, listen=True)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        both = not host and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
         deadline = trio.current_time() + _RELEASE_S
         while True:
             try:
-                self._listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+                self._listener = socket.create_server(
+                    (host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=both
+                )
                 return
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or trio.current_time() > deadline:
@@ -66,7 +73,7 @@ class EtcdSupervisor:
     async def _run_process(self) -> int:
         installation_guard.check()
         descriptor = self._listener.fileno()
-        arguments = [f"{__package__}.process", str(descriptor), str(self._control_socket)]
+        arguments = [f"{__package__}.process", str(descriptor), str(self._control_socket), *self._tls]
         process = await trio.lowlevel.open_process(
             [sys.executable, "-P", "-m", *arguments],
             stdin=subprocess.PIPE,  # the process ends when this closes, also after a crash of the daemon

@@ -14,7 +14,9 @@ from aspenfs import errors
 from aspenfs.control import protocol
 from aspenfs.features.etcd.core.messages import pb
 from aspenfs.features.etcd.core.requests import KEY, Row, key_value, span
-from aspenfs.features.etcd.core.status import translate, unimplemented
+from aspenfs.features.etcd.core.rights import on_keys
+from aspenfs.features.etcd.core.status import EtcdError, translate, unimplemented
+from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.limits import MIB
 
@@ -25,9 +27,14 @@ _NO_WATCH: Final = -1  # the id in a response that is for all watches, or for on
 _CATCH_UP_S: Final = 0.01  # between two looks at a watch that a request for progress waits for
 
 
-async def watch(link: DaemonLink, requests: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
-    """Yields the responses of one stream. The watches go on after the client's last request."""
-    stream = _Stream(link)
+async def watch(
+    link: DaemonLink, requests: AsyncIterator[Any], caller: EtcdCaller | None = None
+) -> AsyncGenerator[Any, None]:
+    """Yields the responses of one stream. The watches go on after the client's last request.
+
+    Each watch is checked against the rights of `caller`, if there is one.
+    """
+    stream = _Stream(link, caller)
     reading = asyncio.create_task(stream.read(requests))
     try:
         while True:
@@ -38,8 +45,8 @@ async def watch(link: DaemonLink, requests: AsyncIterator[Any]) -> AsyncGenerato
 
 
 class _Stream:
-    def __init__(self, link: DaemonLink) -> None:
-        self.link = link
+    def __init__(self, link: DaemonLink, caller: EtcdCaller | None) -> None:
+        self.link, self._caller = link, caller
         self.watches: dict[int, _Watch] = {}
         self.paused: list[_Watch] = []
         self._next_id = 0
@@ -115,6 +122,13 @@ class _Stream:
             refusal = "mvcc: duplicate watch ID provided on the WatchStream"
         elif request.start_revision < 0:
             refusal = translate(errors.Compacted(0)).text
+        need = on_keys("read", request.key or b"\0", request.range_end)
+        if not refusal and self._caller is not None:
+            try:
+                await self._caller.check([need])
+            except EtcdError as error:
+                name = error.code.name.title().replace("_", "")  # etcd's clients match this form
+                refusal = f"rpc error: code = {name} desc = {error.text}"
         if refusal:
             await self.link.refresh_view()
             self.send(
@@ -126,12 +140,16 @@ class _Stream:
                 self._next_id += 1
             number, self._next_id = self._next_id, self._next_id + 1
         new = self.watches[number] = _Watch(self, number, keys, request)
+        if self._caller is not None:
+            self._caller.lasting[number] = need
         new.start()
         await new.created.wait()
 
     def cancel(self, number: int, **fields: Any) -> None:
         if (ended := self.watches.pop(number, None)) is not None:
             ended.stop()
+            if self._caller is not None:
+                del self._caller.lasting[number]
             if ended in self.paused:
                 self.paused.remove(ended)
             self.send(self.link.view["revision"], number, canceled=True, **fields)

@@ -375,6 +375,12 @@ class Authorizer:
     def may(self, operation: SecretsOperation, path: str, data: JSON | None = None) -> bool:
         return self._acl.allows(operation, path, _as_known(operation, data))
 
+    def may_freely(self, operation: SecretsOperation, path: str) -> bool:
+        return self._acl.allows_freely(operation, path)
+
+    def may_all(self, operation: SecretsOperation, prefix: str) -> bool:
+        return self._acl.allows_all(operation, prefix)
+
     def may_reach(self, path: str) -> bool:
         """Whether the policies allow any operation at `path` or below it."""
         return self._acl.reaches(path)

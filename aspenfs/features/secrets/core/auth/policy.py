@@ -93,6 +93,7 @@ class Acl:
         for rank, rule in enumerate(sorted(wild, key=_precedence)):
             self._ranks[rule.path] = rank
             self._insert(rule)
+        self._rules = merged
         self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
         self._ways = [path.split("/") for path, rule in merged.items() if not rule.allows & DENY]
 
@@ -142,6 +143,26 @@ class Acl:
         if data is None or not (rule.required or rule.denied or rule.allowed):
             return True
         return operation in (SecretsOperation.LIST, SecretsOperation.DELETE) or parameters.satisfy(data, rule)
+
+    def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
+        """Whether a rule without conditions on parameters or wrapping allows the operation on `path`."""
+        return self.is_root or _is_free(self._find(path, listing=False), operation)
+
+    def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
+        """Whether `allows_freely` holds for every path that begins with `prefix`.
+
+        One rule must match them all, and every rule that could override it for some must allow it too.
+        """
+        segments = prefix.split("/")
+        covering = [rank for path, rank in self._ranks.items() if _covers(path.split("/"), segments)]
+        if not covering:
+            return self.is_root
+        least = max(covering)
+        return self.is_root or all(
+            _is_free(rule, operation)
+            for path, rule in self._rules.items()
+            if self._ranks.get(path, least) >= least and _meets(path.split("/"), segments)
+        )
 
     def has_capitals(self, path: str) -> bool:
         """Whether the rule that applies to `path` has capital letters in its own path."""
@@ -223,6 +244,32 @@ def _leads(way: Sequence[str], segments: Sequence[str]) -> bool:
         if way[number] not in ("+", segment):
             return False
     return True
+
+
+def _is_free(rule: AclRule | None, operation: SecretsOperation) -> bool:
+    if rule is None or not rule.allows & _BITS[operation]:
+        return False
+    return not (rule.required or rule.denied or rule.allowed or rule.wrapping_min_s or rule.wrapping_max_s)
+
+
+def _covers(way: Sequence[str], prefix: Sequence[str]) -> bool:
+    """Whether the rule path `way` matches every path with a prefix, whose last segment is incomplete."""
+    return (
+        way[-1].endswith("*")
+        and len(way) <= len(prefix)
+        and all(one in ("+", segment) for one, segment in zip(way[:-1], prefix, strict=False))
+        and prefix[len(way) - 1].startswith(way[-1][:-1])
+    )
+
+
+def _meets(way: Sequence[str], prefix: Sequence[str]) -> bool:
+    """Whether the rule path `way` matches some path with such a prefix."""
+    for number, (one, segment) in enumerate(zip(way, prefix, strict=False), 1):
+        if one.endswith("*") and segment.startswith(one[:-1]):
+            return True
+        if one != "+" and not (one.startswith(segment) if number == len(prefix) else one == segment):
+            return False
+    return len(way) >= len(prefix)
 
 
 def _next(place: _TrieNode, segment: str) -> _TrieNode:

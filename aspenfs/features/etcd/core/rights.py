@@ -1,0 +1,83 @@
+"""Which capabilities of a policy each request needs (docs/etcd.md).
+
+A key is the path `keys/KEY`, as for the secrets engine of that name. A range counts as the longest prefix
+that all its possible keys have, so the answer does not depend on which keys exist.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from aspenfs.kv.types import prefix_end
+from aspenfs.limits import KEY_BYTES_MAX
+
+PATH, PREFIX, LEASED = "path", "prefix", "leased"
+
+
+class Need(NamedTuple):
+    """Capabilities that a request needs: on a path, on all paths with a prefix, or on the keys of a lease."""
+
+    capabilities: str  # separated by spaces
+    kind: str
+    subject: Any  # bytes, or the id of the lease
+
+
+_LEASES: Final = Need("update", PATH, b"etcd/leases")
+_PUT: Final = "create update"  # both, since the key may come or go before the put is applied
+
+
+def on_keys(capabilities: str, key: bytes, range_end: bytes = b"") -> Need:
+    key = key[: KEY_BYTES_MAX + 1]
+    if not range_end:
+        return Need(capabilities, PATH, b"keys/" + key)
+    size = 0
+    if range_end != b"\0":
+        size = next((at for at, (a, b) in enumerate(zip(key, range_end, strict=False)) if a != b), len(key))
+        size += range_end == prefix_end(key[: size + 1])
+    return Need(capabilities.replace("read", "read list"), PREFIX, b"keys/" + key[:size])
+
+
+def _on_contenders(capabilities: str, name: bytes) -> Need:
+    return on_keys(capabilities, name + b"/", name + b"0")
+
+
+def needs(method: str, request: Any) -> Iterator[Need]:
+    """Yields what one request needs. Raises KeyError for a method that is not listed here."""
+    match method:
+        case "Range":
+            yield on_keys("read", request.key, request.range_end)
+        case "Put":
+            yield on_keys(f"{_PUT} read" if request.prev_kv else _PUT, request.key)
+            if request.lease:
+                yield _LEASES
+        case "DeleteRange":
+            yield on_keys("delete read" if request.prev_kv else "delete", request.key, request.range_end)
+        case "Txn":
+            yield from (on_keys("read", one.key, one.range_end) for one in request.compare)
+            for operation in (*request.success, *request.failure):
+                if field := operation.WhichOneof("choice"):
+                    inner = field.removeprefix("request_").title().replace("_", "")
+                    yield from needs(inner, getattr(operation, field))
+        case "Compact":
+            yield Need("update", PATH, b"etcd/compaction")
+        case "LeaseGrant" | "LeaseKeepAlive":
+            yield _LEASES
+        case "LeaseRevoke":
+            yield from (_LEASES, Need("delete", LEASED, request.ID))
+        case "LeaseTimeToLive":
+            yield from (_LEASES, *([Need("read", LEASED, request.ID)] if request.keys else []))
+        case "LeaseLeases":
+            yield _LEASES._replace(capabilities="read")
+        case "Lock" | "Campaign":
+            yield from (_on_contenders(f"{_PUT} delete read", request.name), _LEASES)
+        case "Unlock":
+            yield on_keys("delete", request.key)
+        case "Proclaim":
+            yield from (on_keys(f"{_PUT} read", request.leader.key), _LEASES)
+        case "Resign":
+            yield on_keys("delete read", request.leader.key)
+        case "Leader" | "Observe":
+            yield _on_contenders("read", request.name)
+        case "MemberList" | "Status" | "Alarm":
+            pass  # any valid token will do
+        case _:
+            raise KeyError(method)

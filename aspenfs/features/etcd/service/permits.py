@@ -1,0 +1,78 @@
+"""The methods of the control socket by which the server's process logs clients in and checks their rights."""
+
+from functools import partial
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.control.command import Call, Command
+from aspenfs.features.etcd.core import rights
+from aspenfs.features.resources import Resources
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.kv import leases
+from aspenfs.kv.keys import KEYS
+
+
+def permit_commands(resources: Resources) -> dict[str, Command]:
+    assert isinstance(resources.store, NodeStore)
+    secrets = resources.part(SecretsTree).core
+    return {
+        "etcd.login": Command(partial(_login, secrets), small=True),
+        "etcd.permit": Command(partial(_permit, secrets, resources.store), small=True),
+    }
+
+
+async def _login(secrets: SecretsCore, call: Call) -> Any:
+    """Returns a new token for a name and a password. The engine limits and audits the attempts."""
+    params = call.params
+    caller, path = CallerCredentials(remote=params["remote"]), f"auth/userpass/login/{params['name']}"
+    response = await secrets.request(caller, SecretsOperation.UPDATE, path, {"password": params["password"]})
+    assert response.auth is not None
+    return response.auth["client_token"]
+
+
+async def _permit(secrets: SecretsCore, store: NodeStore, call: Call) -> bool:
+    """Returns whether a token has all `needs`. Raises AccessDenied if it is not valid.
+
+    The audit trail names the first need that changes something, or else the first.
+    """
+    params, is_valid = call.params, False
+    needs = [rights.Need(*need) for need in params["needs"]]
+
+    def allows(caller: Authorizer) -> bool:
+        nonlocal is_valid
+        is_valid = True
+        return all(_has(caller, store, need) for need in needs)
+
+    named = [need for need in needs if need.kind != rights.LEASED] or [
+        rights.Need("read", rights.PATH, b"etcd")
+    ]
+    shown = min(named, key=lambda need: need.capabilities.startswith("read"))
+    operation = SecretsOperation(shown.capabilities.split()[0].replace("create", "update"))
+    path = shown.subject.decode(errors="replace") + "*" * (shown.kind == rights.PREFIX)
+    caller = CallerCredentials(params["token"], remote=params["remote"])
+    try:
+        await secrets.permit(caller, operation, path, allows, is_repeated=params["is_repeated"])
+    except errors.AccessDenied:
+        if not is_valid:
+            raise
+        return False
+    return True
+
+
+def _has(caller: Authorizer, store: NodeStore, need: rights.Need) -> bool:
+    operations = [SecretsOperation(word) for word in need.capabilities.split()]
+    if need.kind == rights.PREFIX:
+        try:
+            prefix = need.subject.decode()
+        except UnicodeDecodeError as error:  # half a character would miss the rules that have all of it
+            prefix = need.subject[: error.start].decode()
+        return all(caller.may_all(operation, prefix) for operation in operations)
+    paths = [need.subject]
+    if need.kind == rights.LEASED:
+        keys = leases.attached(store.engine.overlay, max(need.subject, 0))
+        paths = [b"keys/" + key.removeprefix(KEYS) for key in keys]
+    texts = (path.decode(errors="surrogateescape") for path in paths)
+    return all(caller.may_freely(operation, text) for text in texts for operation in operations)
