@@ -150,7 +150,8 @@ class _Methods:
             "remaining_ms": engine.remaining_ms(lease),
         }
         if call.params["keys"]:
-            for page in list(_pages(_row(key, None) for key in leases.attached(engine.overlay, lease.lease))):
+            keys = [key for key in leases.attached(engine.overlay, lease.lease) if key.startswith(KEYS)]
+            for page in _pages(_row(key, None) for key in keys):
                 await call.item(page)
         return result
 

@@ -73,6 +73,6 @@ def _has(caller: Authorizer, store: NodeStore, need: rights.Need) -> bool:
     paths = [need.subject]
     if need.kind == rights.LEASED:
         keys = leases.attached(store.engine.overlay, max(need.subject, 0))
-        paths = [b"keys/" + key.removeprefix(KEYS) for key in keys]
+        paths = [b"keys/" + key.removeprefix(KEYS) for key in keys if key.startswith(KEYS)]
     texts = (path.decode(errors="surrogateescape") for path in paths)
     return all(caller.may_freely(operation, text) for text in texts for operation in operations)
