@@ -172,6 +172,8 @@ class Comparison:
             kind = f"etcd: {theirs.get('message', 'done')}; aspenfs: {ours.get('message', 'done')}"
         else:
             kind = " ".join(sorted(set(_differences(theirs, ours))))
+        while theirs.get("events") and theirs["events"][:1] == ours.get("events", [])[:1]:
+            del theirs["events"][0], ours["events"][0]  # the example begins with the first that differs
         self._note(f"{path}: {kind}", path, request, theirs, ours)
         return False
 
