@@ -42,7 +42,8 @@ def test_upkeep_outlives_a_failure(
         await trio.sleep_forever()
 
     async def main() -> None:
-        tree = MagicMock(core=MagicMock(audit=Mock(AuditTrail), seal=AsyncMock()))
+        trail = Mock(AuditTrail, batches=MagicMock(), copy_problems={})
+        tree = MagicMock(core=MagicMock(audit=trail, seal=AsyncMock()))
         assert record.run is not None
         with patch(work, fail_once), trio.move_on_after(1000):
             await record.run(Mock(unseal=None), tree)

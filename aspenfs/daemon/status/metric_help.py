@@ -148,6 +148,8 @@ HELP: Final = {
     "control_refused_total": "Clients that the control socket refused at its bound.",
     "control_unread_bytes": "Answers that clients of the control socket have not read yet.",
     "control_disconnected_total": "Clients of the control socket that were disconnected for not reading.",
+    "control_user_connections": "Open connections at the users' socket.",
+    "control_user_refused_total": "Refusals at the users' socket, at the bounds on connections and memory.",
     "http_connections": "Open connections at the HTTP address.",
     "http_connections_limit": "Bound on the connections at the HTTP address.",
     "http_requests": "Requests under way at the HTTP address.",
