@@ -5,21 +5,19 @@ None is ordered, because the requests of many clients share a connection.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import aclosing
-from itertools import islice
 from typing import Any, Final
 
 import trio
 
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
-from aspenfs.features.kv.service.rpc import KEYS_END, kv_commands
+from aspenfs.control.command import Call, Command, ItemSubscription
+from aspenfs.features.kv.service.rpc import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.kv import history, leases
 from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import Record
-from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS
+from aspenfs.kv.types import Event, Record
+from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 
 _STEP_KEYS: Final = 128  # that a range reads before other tasks run
 
@@ -39,11 +37,6 @@ def etcd_commands(resources: Resources) -> dict[str, Command]:
         "etcd.lease": Command(methods.lease),
         "etcd.view": Command(methods.view, small=True),
     }
-
-
-def _span(call: Call) -> tuple[bytes, bytes]:
-    end = call.params["end"]
-    return KEYS + call.params["start"], KEYS + end if end else KEYS_END
 
 
 def _row(key: bytes, record: Record | None) -> list[Any]:
@@ -80,7 +73,7 @@ class _Methods:
 
         `count` is that of the whole range. One key alone comes in the result, which saves a message.
         """
-        store, params, (start, end) = self._store, call.params, _span(call)
+        store, params, (start, end) = self._store, call.params, key_range(call.params)
         newest = store.revision if params["serializable"] else await store.barrier()
         revision, wanted, count = params["revision"] or newest, params["rows"], 0
         if end == start + b"\0":
@@ -120,12 +113,13 @@ class _Methods:
         """
         revision = await self._committed()
         await call.item(revision)
-        source = _Events(self._store, *_span(call), previous=call.params["previous"])
+        source = _Events(self._store, *key_range(call.params), previous=call.params["previous"])
         return ItemSubscription(source, (call.params["from_revision"] or revision + 1, 0))
 
     async def unchanged(self, call: Call) -> int:
         """Returns a revision up to which the range has no change after revision `after`."""
-        batches = self._store.watch(*_span(call), from_revision=call.params["after"] + 1)  # dropping ends it
+        first = call.params["after"] + 1
+        batches = self._store.watch(*key_range(call.params), from_revision=first)  # dropping it ends it
         batch = batches.poll()
         return (batches.next_revision if batch is None else batch.revision) - 1
 
@@ -182,40 +176,16 @@ class _Methods:
         return await self._store.committed(self._store.revision)
 
 
-class _Events:
+class _Events(KeyChanges):
     """Produces the items of one `etcd.watch`."""
 
     def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool) -> None:
-        self._store, self._range, self._previous = store, (start, end), previous
-        self.selection = "etcd", start, end, previous
+        super().__init__(store, start, end, reports=True)
+        self._previous, self.selection = previous, ("etcd", start, end, previous)
 
-    async def wait(self, position: Cursor) -> Cursor:
-        if position[1]:
-            return position
-        async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
-            while batches.next_revision == position[0]:
-                with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
-                    if batch := await batches.next_or_compaction():
-                        return batch.revision, 0
-            return batches.next_revision, 0
-
-    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
-        return self._items(*position)
-
-    def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
-        batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
-        is_quiet = True
-        for revision, events in iter(batches.poll, None):
-            pairs = (
-                (_row(key, record), _row(key, previous) if self._previous and previous else [])
-                for key, record, previous in islice(events, sent, None)
-            )
-            for page in _pages(pairs, lambda pair: sum(map(_row_bytes, pair))):
-                sent += len(page)
-                is_last = sent == len(events)
-                following = (revision + 1, 0) if is_last else (revision, sent)
-                yield {"revision": revision, "events": page, "last": is_last}, following
-            sent, is_quiet = 0, False
-        if is_quiet:
-            unread = batches.next_revision
-            yield {"revision": unread - 1, "events": [], "last": True}, (unread, 0)
+    def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
+        pairs = (
+            (_row(key, record), _row(key, previous) if self._previous and previous else [])
+            for key, record, previous in events
+        )
+        return _pages(pairs, lambda pair: sum(map(_row_bytes, pair)))

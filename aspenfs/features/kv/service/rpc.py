@@ -7,7 +7,7 @@ every read for a barrier. Long results are sent in pages that fit a frame, and o
 pages.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from itertools import chain, islice
 from typing import Any, TypeVar
@@ -24,7 +24,7 @@ from aspenfs.kv import types
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.store import Dedup, Store
-from aspenfs.kv.types import Compare, Operation, Record, TxnResult
+from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,
@@ -414,17 +414,17 @@ class KeyMethods:
         if not begin:
             begin = await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
-        return ItemSubscription(_Changes(self._store, start, end, reports=reports), (begin, 0))
+        return ItemSubscription(KeyChanges(self._store, start, end, reports=reports), (begin, 0))
 
 
-class _Changes:
+class KeyChanges:
     """Produces the items of one `kv.watch`. With `reports`, it also produces items that only report
     progress.
     """
 
     def __init__(self, store: Store, start: bytes, end: bytes, *, reports: bool) -> None:
         self._store, self._range, self._reports = store, (start, end), reports
-        self.selection = start, end, reports
+        self.selection: Hashable = start, end, reports
 
     async def wait(self, position: Cursor) -> Cursor:
         if position[1]:
@@ -445,7 +445,7 @@ class _Changes:
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
         is_quiet = True
         for revision, events in iter(batches.poll, None):
-            for page in pages((event.key, event.record) for event in islice(events, sent, None)):
+            for page in self._pages(islice(events, sent, None)):
                 sent += len(page)
                 is_last = sent == len(events)
                 following = (revision + 1, 0) if is_last else (revision, sent)
@@ -454,6 +454,9 @@ class _Changes:
         if is_quiet and self._reports:
             unread = batches.next_revision
             yield {"revision": unread - 1, "events": [], "last": True}, (unread, 0)
+
+    def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
+        return pages((event.key, event.record) for event in events)
 
 
 def _take(found: Iterator[KeyRecord], count: int) -> Iterator[KeyRecord]:

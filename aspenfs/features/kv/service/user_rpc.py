@@ -5,7 +5,6 @@ A range or watch leaves out the keys that its user cannot read, and sends nothin
 page would reveal their names to a search by halving the range.
 """
 
-import base64
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
@@ -30,6 +29,7 @@ from aspenfs.kv.keys import KEYS, LEASE_OWNERS
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import Batch, Compare, Operation, TxnResult
 from aspenfs.limits import CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS, STORE_KEY_BYTES_MAX
+from aspenfs.text import from_json_bytes
 
 _DELETE_KEYS: Final = 32  # in one step of a deletion by prefix
 _EVENTS_PER_TURN: Final = 256  # that a watch judges before other tasks run
@@ -62,8 +62,7 @@ def shows_event(rights: KeyRights, user: LocalUser, prefix: str, event: StreamEv
     """
     if event.type not in ("kv.write", "kv.delete", "kv.expired"):
         return False
-    text = event.data["key"]
-    key = base64.b64decode(text) if "key_encoding" in event.data else text.encode()
+    key = from_json_bytes(event.data, "key")
     start = (key_prefix(prefix) or KEYS)[len(KEYS) :]
     judge = UserAccess(rights, user, (start, types.prefix_end(start)))
     revision = event.revision if event.type == "kv.write" else event.revision - 1
