@@ -296,6 +296,21 @@ def test_commits_and_comparisons_show_their_diffs(site: Site) -> None:
     assert MARKUP in site.ann.get(f"{DEMO}/-/commit/main~1").texts("summary/strong")
 
 
+def test_a_diff_is_shown_side_by_side_and_with_more_context(site: Site) -> None:
+    lines = b"".join(b"line %d\n" % count for count in range(1, 100))
+    address, work = site.create(files={"old": lines})
+    (work / "old").unlink()
+    (work / "new").write_bytes(lines.replace(b"line 50", b"line fifty"))
+    commit(work, "other", "1\n")
+    git(work, "push", "origin", "main")
+    page = site.ann.get(site.ann.get(f"{address}/-/commit/main").link("Side by side"))
+    assert (page.text("#F1L50/del"), page.text("#F1R50/ins")) == ("50", "fifty")
+    wider = site.ann.get(page.link("↕"))
+    assert [len(one.all("td[@class='same']")) for one in (page, wider)] == [12, 80]
+    whole = site.ann.get(page.link("Whole file"))
+    assert (len(whole.all("td[@class='same']")), whole.texts("summary/strong")) == (196, ["new"])
+
+
 def test_long_logs_have_pages_and_a_cut_diff_says_so(site: Site) -> None:
     address, work = site.create(files={"wide": b"x" * 2_000_000})
     one = b"commit refs/heads/long\ncommitter a <a@example.org> %d +0000\ndata 2\n%d\n"

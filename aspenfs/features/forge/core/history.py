@@ -8,7 +8,7 @@ object ids and literal paths are passed to git.
 import codecs
 import re
 import stat
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
@@ -242,7 +242,7 @@ class GitHistory:
         it.
         """
         if path:
-            listed = await self._run("rev-list", f"-{limit}", f"--skip={skip}", start.id, path=path)
+            listed = await self._run("rev-list", f"-{limit}", f"--skip={skip}", start.id, paths=[path])
             return [await self.commit(identity) for identity in listed.stdout.split()]
         found: list[Commit] = []
         seen, waiting = {start.id}, [(0, 0, start)]
@@ -264,23 +264,37 @@ class GitHistory:
     # --- by git ---
 
     async def diff(
-        self, old: bytes | None, new: bytes, *, binary: bool = False, bytes_max: int = OUTPUT_BYTES_MAX
+        self,
+        old: bytes | None,
+        new: bytes,
+        *,
+        binary: bool = False,
+        bytes_max: int = OUTPUT_BYTES_MAX,
+        context: int = 3,
+        paths: Sequence[bytes] = (),
     ) -> GitOutput:
         """Returns the unified diff between two commits. If `old` is None, it is the first parent of `new`.
 
-        `binary` includes the changes of binary files, for `git apply`.
+        `binary` includes the changes of binary files, for `git apply`. `context` is the number of lines
+        around a change. `paths`, if given, are the only ones compared.
         """
-        return await self._compare(old, new, "--binary" if binary else "--patch", bytes_max)
+        return await self._compare(
+            old, new, "--binary" if binary else f"--unified={context}", bytes_max, paths
+        )
 
     async def stat(self, old: bytes | None, new: bytes) -> GitOutput:
         """Returns the output of `git diff --stat` for two commits, which are given as for `diff`."""
         return await self._compare(old, new, "--stat", OUTPUT_BYTES_MAX)
 
-    async def _compare(self, old: bytes | None, new: bytes, form: str, bytes_max: int) -> GitOutput:
+    async def _compare(
+        self, old: bytes | None, new: bytes, form: str, bytes_max: int, paths: Sequence[bytes] = ()
+    ) -> GitOutput:
         commit = await self.commit(new)
         old = old or next(iter(commit.parents), None)
         base = (await self.commit(old)).id if old and old != EMPTY_TREE else EMPTY_TREE
-        return await self._run("diff", "--find-renames", form, base, commit.id, bytes_max=bytes_max)
+        return await self._run(
+            "diff", "--find-renames", form, base, commit.id, paths=paths, bytes_max=bytes_max
+        )
 
     async def range_diff(self, old: tuple[bytes, bytes], new: tuple[bytes, bytes]) -> GitOutput:
         """Returns `git range-diff` of two versions of a patch series, each given as (base, head)."""
@@ -318,22 +332,23 @@ class GitHistory:
             raise errors.IsADirectory("only a file can be blamed")
         if await self.size(entry.id) > OUTPUT_BYTES_MAX:
             raise errors.TooLarge("the file is too large to blame here: clone the repository")
-        return await self._run("blame", *options, commit.id, path=path)
+        return await self._run("blame", *options, commit.id, paths=[path])
 
     async def _run(
         self,
         *arguments: str | bytes,
-        path: bytes = b"",
+        paths: Sequence[bytes] = (),
         bytes_max: int = OUTPUT_BYTES_MAX,
         codes: tuple[int, ...] = (0,),
     ) -> GitOutput:
         """Runs git and caches its output. The arguments name no refs, so the cached output never
         goes stale.
         """
-        if b"\0" in path or b".." in path.split(b"/"):
-            raise errors.NotFound(f"there is no {path.decode(errors='replace')!r}")
-        if path := path.strip(b"/"):
-            arguments = (*arguments, "--", path)
+        for path in paths:
+            if b"\0" in path or b".." in path.split(b"/"):
+                raise errors.NotFound(f"there is no {path.decode(errors='replace')!r}")
+        if paths := [inner for path in paths if (inner := path.strip(b"/"))]:
+            arguments = (*arguments, "--", *paths)
         key = self._repository.cache_key, arguments, bytes_max
         output = _outputs.get(key)
         if output is None:

@@ -1,11 +1,13 @@
 """Diffs of real git as rows, and files as text."""
 
+import re
 from pathlib import Path
 
 import pytest
 
 from aspenfs.features.forge.web.pages.filters import decoded, diff_files
 from aspenfs.features.site.web.markup import CpuBudget
+from aspenfs.features.site.web.process import environment
 from tests.features.forge.gits import commit, make, run
 
 
@@ -34,6 +36,50 @@ def test_a_diff_is_read_whatever_its_files_are_called_and_wherever_it_is_cut(tmp
     assert [tuple(row) for row in files[2].rows[1:]] == [("removed", 1, 0, "ends"), ("added", 0, 1, "ends␍")]
     for size in range(1, len(diff)):
         assert diff_files(diff[:size], CpuBudget(0))[1] != diff[:size].endswith(b"\n")
+
+
+CHANGE = b"""diff --git a/a.py b/a.py
+@@ -7,3 +7,4 @@
+ same
+-x = f("<a>", 1)
+-quite other words
++# new
++x = f("<b>", 1, 2)
++nothing alike
+"""
+
+
+def test_similar_lines_are_paired_and_their_changed_words_are_marked() -> None:
+    (file,), _ = diff_files(CHANGE, CpuBudget(60))
+    shown = [[row and re.sub("</?span[^>]*>", "", row.content) for row in pair] for pair in file.pairs[2:]]
+    assert shown == [
+        [None, "# new"],
+        [
+            "x = f(&quot;&lt;<del>a</del>&gt;&quot;, 1)",
+            "x = f(&quot;&lt;<ins>b</ins>&gt;&quot;, 1<ins>, </ins><ins>2</ins>)",
+        ],
+        ["quite other words", "nothing alike"],
+    ]
+    assert [(row.old, row.new) for row in file.rows[1:]] == [(7, 7), (8, 0), (9, 0), (0, 8), (0, 9), (0, 10)]
+
+
+@pytest.mark.parametrize("view", ["", "split"])
+def test_what_belongs_to_a_line_is_shown_once_below_it_or_apart(view: str) -> None:
+    templates = environment(["aspenfs.features.site.web", "aspenfs.features.forge.web.pages"])
+    places = [(b"a.py", "old", 7), (b"a.py", "new", 9), (b"a.py", "new", 1), (b"b.py", "new", 9)]
+    html = templates.get_template("diff.html").render(
+        diff={"text": CHANGE, "is_cut": False, "commit": "c", "wider": 20, "whole": 99},
+        query={"view": view},
+        base="",
+        budget=CpuBudget(0),
+        below={place: f"note{at}" for at, place in enumerate(places)},
+        show_below=str,
+        comment_url="?",
+    )
+    order = " ".join(re.findall(r'note\d|(?<=id="F1)R\d+', html))
+    assert order == "R7 note0 R8 R9 note1 R10 note2 note3"
+    links = re.findall(r'"\?path=a.py&amp;side=(\w+)&amp;line=(\d+)#', html)
+    assert sorted(map("".join, links)) == ["new10", "new7", "new8", "new9", "old8", "old9"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])

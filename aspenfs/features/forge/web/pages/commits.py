@@ -12,10 +12,11 @@ from aspenfs.features.forge.core.refs.tags import newest_tags
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from aspenfs.features.forge.web.pages.files import INERT, location_values
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, summary
-from aspenfs.features.site.web.visit import WebPage
+from aspenfs.features.site.web.visit import WebPage, number
 from aspenfs.limits import MIB
 
 DIFF_BYTES_MAX: Final = MIB  # on a page
+_CONTEXTS: Final = (3, 20, 100, 20_000)  # lines around a change; the last is as much as a page shows
 RANGE_COMMITS_MAX: Final = 250  # listed for a patch or a comparison
 
 
@@ -89,12 +90,23 @@ async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, A
 async def diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> dict[str, Any]:
     """Returns the template values for a diff. Without git they hold a message, so the page can still be
     shown.
+
+    The query may ask for more `context`, and for one `file`, which `was` at another path.
     """
+    query = place.visit.query
+    context = min(number(query, "context", _CONTEXTS[0]), _CONTEXTS[-1])
+    paths = [query[field].encode() for field in ("file", "was") if query.get("file") and query.get(field)]
     try:
-        output = await place.history.diff(old, new, bytes_max=DIFF_BYTES_MAX)
+        output = await place.history.diff(old, new, bytes_max=DIFF_BYTES_MAX, context=context, paths=paths)
     except errors.NotSupported as error:
         return {"failure": str(error)}
-    return {"text": output.stdout, "is_cut": output.cut, "commit": new.decode()}
+    return {
+        "text": output.stdout,
+        "is_cut": output.cut,
+        "commit": new.decode(),
+        "wider": next((lines for lines in _CONTEXTS if lines > context), 0),
+        "whole": _CONTEXTS[-1],
+    }
 
 
 async def raw_diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> Response:

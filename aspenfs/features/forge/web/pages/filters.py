@@ -7,10 +7,12 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby, zip_longest
 from typing import Final, NamedTuple
 
 from markupsafe import Markup
 
+from aspenfs.features.forge.web.pages.changed_words import marked, partners
 from aspenfs.features.site.web.filters import text
 from aspenfs.features.site.web.markup import CpuBudget, highlight
 
@@ -48,7 +50,7 @@ def _lenient(data: bytes) -> str:
 
 class DiffRow(NamedTuple):
     """One line of a diff. `kind` is added, removed, same or hunk. A line number is 0 if that side lacks the
-    line.
+    line. A hunk's heading has the number of the first new line.
     """
 
     kind: str
@@ -57,11 +59,34 @@ class DiffRow(NamedTuple):
     content: Markup | str
 
 
+RowPair = tuple[DiffRow | None, DiffRow | None]  # the old side and the new one
+
+
 @dataclass
 class FileDiff:
+    """The changes of one file: `rows` in git's order, and `pairs` side by side. `old_path` is empty unless
+    the file was renamed.
+    """
+
     path: bytes
+    old_path: bytes = b""
     notes: list[str] = field(default_factory=list)
     rows: list[DiffRow] = field(default_factory=list)
+    pairs: list[RowPair] = field(default_factory=list)
+
+    @property
+    def singles(self) -> list[RowPair]:
+        """The rows in the form of `pairs`, for the unified view."""
+        return [(row, row) for row in self.rows]
+
+    @property
+    def has_context(self) -> bool:
+        return any(row.kind == "same" for row in self.rows)
+
+    @property
+    def is_addressable(self) -> bool:
+        """Whether a query, which must be UTF-8, can name the file."""
+        return _is_utf8(self.path) and _is_utf8(self.old_path)
 
     def count(self, kind: str) -> int:
         return sum(row.kind == kind for row in self.rows)
@@ -76,12 +101,40 @@ def diff_files(diff: bytes, budget: CpuBudget) -> tuple[list[FileDiff], bool]:
         header, *hunks = re.split(rb"\n(?=@@ )", part)
         file = _header(*header.split(b"\n"))
         for hunk in hunks:
-            file.rows += _rows(hunk.split(b"\n"), text(file.path), budget)
+            rows = _rows(hunk.split(b"\n"), text(file.path), budget)
+            for is_change, run in groupby(rows, lambda row: row.kind in ("added", "removed")):
+                _add_run(file, list(run), is_change, budget)
         # Git may cut the heading of a hunk within a character.
         if not all(_is_utf8(hunk.partition(b"\n")[2]) for hunk in hunks):
             file.notes.append("not UTF-8, shown as Windows-1252")
         found.append(file)
     return found, bool(rest)
+
+
+def _add_run(file: FileDiff, rows: list[DiffRow], is_change: bool, budget: CpuBudget) -> None:
+    """Appends consecutive rows of context, or of changes, to both views of `file`."""
+    if not is_change:
+        file.rows += rows
+        file.pairs += [(row, row) for row in rows]
+        return
+    removed, added = ([row for row in rows if row.kind == kind] for kind in ("removed", "added"))
+    pairs = None
+    if removed and added:
+        pairs = budget.run("".join(row.content for row in rows), lambda: _marked_pairs(removed, added))
+    pairs = pairs or list(zip_longest(removed, added))
+    file.rows += [row for side in (0, 1) for pair in pairs if (row := pair[side])]
+    file.pairs += pairs
+
+
+def _marked_pairs(removed: Sequence[DiffRow], added: Sequence[DiffRow]) -> list[RowPair]:
+    pairs: list[RowPair] = []
+    old_next = new_next = 0
+    for old, new in partners([row.content for row in removed], [row.content for row in added]):
+        pairs += zip_longest(removed[old_next:old], added[new_next:new])
+        before, after = marked(removed[old].content, added[new].content)
+        pairs.append((removed[old]._replace(content=before), added[new]._replace(content=after)))
+        old_next, new_next = old + 1, new + 1
+    return [*pairs, *zip_longest(removed[old_next:], added[new_next:])]
 
 
 def _header(names: bytes, *lines: bytes) -> FileDiff:
@@ -91,7 +144,8 @@ def _header(names: bytes, *lines: bytes) -> FileDiff:
         if line.startswith(b"rename to "):
             file.path = _unquoted(line.removeprefix(b"rename to "))
         elif line.startswith(b"rename from "):
-            file.notes.append(f"renamed from {text(_unquoted(line.removeprefix(b'rename from ')))}")
+            file.old_path = _unquoted(line.removeprefix(b"rename from "))
+            file.notes.append(f"renamed from {text(file.old_path)}")
         elif line.startswith(b"new file "):
             file.notes.append(f"new {mode}")
         elif line.startswith(b"new mode "):
@@ -138,7 +192,7 @@ def _rows(lines: Sequence[bytes], name: str, budget: CpuBudget) -> Iterator[Diff
             yield DiffRow("same", old, new, next(after))
             old, new = old + 1, new + 1
         else:
-            yield DiffRow("hunk", 0, 0, line)
+            yield DiffRow("hunk", 0, new if line.startswith("@@") else 0, line)
 
 
 FILTERS: Final = {
