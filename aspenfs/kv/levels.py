@@ -31,6 +31,7 @@ KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would se
 POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
 LOGINS: Final = 4  # auth methods other than AppRole, and identities, which older releases would not enforce
 SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
+REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which older releases would misread
 
 KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
 

@@ -18,11 +18,14 @@ from aspenfs.features.forge.core.tracker.items import (
     KINDS,
     OPEN,
     PATCH,
+    SOURCE_MARK,
     STATES,
     ItemComment,
     ItemEvent,
+    LineAnchor,
     PatchRevision,
     Review,
+    ReviewThread,
     TrackerItem,
 )
 from aspenfs.features.forge.core.txn_builder import TxnBuilder
@@ -38,6 +41,8 @@ COMMENTS_BYTES_MAX: Final = 4 * MIB  # of one item: all are read at once
 EVENTS_KEPT: Final = 1_000  # of one item
 COMMENT_ID_BYTES: Final = 8
 ACTIVITY: Final = struct.Struct("<qqq")  # updated_ns, comments, their bytes; then the id of each comment
+CONTEXT_LINES: Final = 4  # that a thread keeps
+CONTEXT_CHARS_MAX: Final = 300  # of each of them
 _STEP: Final = 100  # items that a listing reads between two yields to the loop
 
 
@@ -53,6 +58,17 @@ def read_item(value: bytes) -> TrackerItem:
         revisions=tuple(PatchRevision(*one) for one in item.revisions),
         reviews=tuple(Review(*one) for one in item.reviews),
     )
+
+
+def read_thread(value: bytes) -> ReviewThread:
+    number, anchor, *rest = unpack(value)
+    return ReviewThread(number, LineAnchor(*anchor), *rest)
+
+
+def pack_comment(comment: ItemComment) -> bytes:
+    """Encodes a comment's row. Outside a thread it lacks the last field, which release 0.2.0 cannot read."""
+    packed: bytes = msgpack.packb(comment[1:] if comment.thread else comment[1:-1])
+    return packed
 
 
 def comment_ids(activity: bytes) -> list[bytes]:
@@ -80,7 +96,8 @@ def index_keys(identity: bytes, item: TrackerItem) -> set[bytes]:
 
 
 def _mark_prefix(identity: bytes, ref: bytes, mark: str) -> bytes:
-    start = rows.MARK + identity + sha256(ref).digest()[:20]
+    # A push to a source branch does not name the target branch.
+    start = rows.MARK + identity + sha256(b"" if mark.startswith(SOURCE_MARK) else ref).digest()[:20]
     return start + sha256(mark.encode()).digest()[:20] if mark else start
 
 
@@ -123,6 +140,20 @@ class IssueStore:
         """Returns an item's comments and events together, in log order."""
         both: list[tuple[int, ItemComment | ItemEvent]] = [*self._events(number), *self._comments(number)]
         return [entry for _, entry in sorted(both, key=lambda pair: pair[0])]
+
+    def threads(self, number: int) -> list[ReviewThread]:
+        start = self.key(rows.THREAD, number)
+        return [read_thread(record.value) for _, record in self.store.range(start, prefix_end(start))]
+
+    def thread(self, number: int, thread_number: int) -> ReviewThread:
+        is_valid = 0 < number < NUMBER_MAX and 0 < thread_number < NUMBER_MAX
+        record = self.store.get(self._thread_key(number, thread_number)) if is_valid else None
+        if record is None:
+            raise errors.NotFound(f"{self.item(number).kind} {number} has no thread {thread_number}")
+        return read_thread(record.value)
+
+    def _thread_key(self, number: int, thread_number: int) -> bytes:
+        return self.key(rows.THREAD, number) + thread_number.to_bytes(4)
 
     def comment_keys(self, number: int) -> list[bytes]:
         ids, start = comment_ids(self._value(rows.ACTIVITY, number)), self.key(rows.COMMENT, number)
@@ -277,7 +308,7 @@ class IssueStore:
 
         Raises TooLarge if the item has reached its limit of comments.
         """
-        former, value = self.store.get(key), msgpack.packb(comment[1:])
+        former, value = self.store.get(key), pack_comment(comment)
         more, more_bytes = (0, len(value) - len(former.value)) if former else (1, len(value))
         _, count, size = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
         if count + more > COMMENTS_MAX or size + more_bytes > COMMENTS_BYTES_MAX:
@@ -294,6 +325,10 @@ class IssueStore:
         if former is None:
             edits.append(kv.append(key[-COMMENT_ID_BYTES:]))
         plan.operations += [kv.put(key, value), kv.merge(activity, *edits)]
+
+    def write_thread(self, plan: TxnBuilder, number: int, thread: ReviewThread) -> None:
+        """Adds the operation that creates or replaces a thread to `plan`. It needs `levels.REVIEWS`."""
+        plan.operations.append(kv.put(self._thread_key(number, thread.number), msgpack.packb(thread)))
 
 
 def _pack_item(item: TrackerItem) -> bytes:

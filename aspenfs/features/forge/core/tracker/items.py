@@ -1,4 +1,4 @@
-"""Data types of the tracker: issues and patches with their comments, events, revisions and reviews.
+"""Data types of the tracker: issues and patches with their comments, events, revisions and threads.
 
 An *item* is an issue or a patch; both take their numbers from one sequence per repository. Users are recorded
 as `Principal.name`, commits as 40 hex digits. Storage is in `issue_store.py`, permissions are in
@@ -29,6 +29,14 @@ MERGE: Final = "merge"  # a fast-forward if possible, else a merge commit
 FAST_FORWARD: Final = "fast-forward"
 SQUASH: Final = "squash"
 METHODS: Final = (MERGE, FAST_FORWARD, SQUASH)
+
+OLD: Final = "old"  # the side of a diff that has the removed lines
+NEW: Final = "new"
+SIDES: Final = (OLD, NEW)
+RESOLVED: Final = "resolved"
+THREAD_STATES: Final = (OPEN, RESOLVED)
+
+SOURCE_MARK: Final = "source "  # and the name of the branch that a patch follows
 
 
 class PatchRevision(NamedTuple):
@@ -90,6 +98,11 @@ class TrackerItem(NamedTuple):
         return HEADS + self.branch.encode()
 
     @property
+    def source(self) -> str:
+        """The branch whose pushes become revisions of the patch, without refs/heads/; or empty."""
+        return next((one.removeprefix(SOURCE_MARK) for one in self.marks if one.startswith(SOURCE_MARK)), "")
+
+    @property
     def own_refs(self) -> dict[bytes, bytes]:
         """The refs below refs/patches/ that keep the patch's commits reachable, with their values."""
         ends = {end: one.commit for one in self.revisions for end in (b"%d" % one.number, b"head")}
@@ -98,7 +111,7 @@ class TrackerItem(NamedTuple):
 
 class ItemComment(NamedTuple):
     """A comment on an issue or patch, numbered from 1 in log order. Only reviews set `verdict` and
-    `commit`.
+    `commit`. `thread` is the number of the thread that it belongs to, or 0.
     """
 
     number: int
@@ -108,6 +121,36 @@ class ItemComment(NamedTuple):
     edited_ns: int = 0
     verdict: str = ""
     commit: str = ""
+    thread: int = 0
+
+
+class LineAnchor(NamedTuple):
+    """The line that a thread was opened on: `line`, counted from 1, of the file `path` in `commit`.
+
+    On the new side of the diff, `commit` is that of the patch's `revision`; on the old side it is the merge
+    base of that revision. `context` is the text of the line, after up to three lines before it.
+    """
+
+    revision: int
+    side: str
+    commit: str
+    path: bytes
+    line: int
+    context: tuple[str, ...]
+
+
+class ReviewThread(NamedTuple):
+    """A discussion of one line of a patch, numbered from 1 within the patch. Its comments name it."""
+
+    number: int
+    anchor: LineAnchor
+    author: str
+    created_ns: int
+    resolved_by: str = ""
+
+    @property
+    def state(self) -> str:
+        return RESOLVED if self.resolved_by else OPEN
 
 
 class ItemEvent(NamedTuple):
@@ -115,7 +158,8 @@ class ItemEvent(NamedTuple):
 
     opened, closed, reopened, edited (the body); retitled: old, new; labeled, assigned: added, removed (names,
     separated by ", "); revised: revision, commit; reviewed: verdict, commit; merged: commit;
-    comment-edited: comment.
+    comment-edited: comment; thread-opened: thread, path, side, line; thread-resolved, thread-reopened:
+    thread. If a commit has closed an issue, closed has: commit.
     """
 
     action: str
