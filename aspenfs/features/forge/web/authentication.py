@@ -10,6 +10,7 @@ a login or a role. Display name and metadata are free text, and are ignored.
 
 import base64
 import pwd
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -19,7 +20,8 @@ from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Prin
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.secrets.core.auth.userpass import PasswordUsers
-from aspenfs.features.secrets.core.request import CallerIdentity, SecretsOperation
+from aspenfs.features.secrets.core.identity.people import People
+from aspenfs.features.secrets.core.request import CallerIdentity, Person, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
 from aspenfs.web.connection import HttpPeer
 
@@ -176,6 +178,36 @@ async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> 
         if peer.uid is not None:
             return Visitor(service, service.people.who(peer.uid, peer.gid))
         return Visitor(service, Principal(NO_UID, frozenset((ANONYMOUS,)), host))
+    _require_open(service)
+    authorizer = await service.secrets.admit(
+        CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote), _PATH
+    )
+    return await _admitted(service, authorizer, authorizer.identity.token or "batch")  # which has no accessor
+
+
+async def identify_key(service: ForgeService, fingerprint: str, remote: str = "") -> Visitor:
+    """Identifies a client that has proved to sshd that it has this SSH key. Raises like `identify`."""
+    return await _identify_person(service, lambda people: people.of_key(fingerprint), fingerprint, remote)
+
+
+async def identify_entity(service: ForgeService, name: str, proof: str, remote: str = "") -> Visitor:
+    """Identifies a client that has proved to be the entity `name`, as by an SSH certificate.
+
+    `proof` stands in the reflog and the audit trail in place of an accessor. Raises like `identify`.
+    """
+    return await _identify_person(service, lambda people: people.named(name), proof, remote)
+
+
+async def _identify_person(
+    service: ForgeService, find: Callable[[People], Awaitable[Person]], proof: str, remote: str
+) -> Visitor:
+    await service.forge.store.barrier()
+    _require_open(service)
+    authorizer = await service.secrets.admit_person(find, proof, CallerCredentials(remote=remote), _PATH)
+    return await _admitted(service, authorizer, proof)
+
+
+def _require_open(service: ForgeService) -> None:
     seal = service.secrets.seal
     if seal.config is None:
         raise errors.Sealed("this cluster has no tokens yet: run `aspen secrets init` on one of its hosts")
@@ -184,11 +216,10 @@ async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> 
             "this host cannot check tokens while its secrets are sealed: "
             "run `aspen secrets unseal` on it, or use another host"
         )
-    authorizer = await service.secrets.admit(
-        CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote), _PATH
-    )
-    identity = authorizer.identity
-    accessor = identity.token or "batch"  # batch tokens have none
+
+
+async def _admitted(service: ForgeService, authorizer: Authorizer, accessor: str) -> Visitor:
+    identity, host = authorizer.identity, service.forge.host()
     if "root" in identity.policies:
         return Visitor(service, ROOT_USER._replace(host=host, token=accessor), authorizer)
     own, person = await _holder(service, identity), identity.person

@@ -20,12 +20,13 @@ from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.policy import Acl
 from aspenfs.features.secrets.core.auth.tokens import check_enabled
 from aspenfs.features.secrets.core.executor import Executor, run_inline
-from aspenfs.features.secrets.core.identity.people import Accounts, no_accounts
+from aspenfs.features.secrets.core.identity.people import Accounts, People, no_accounts
 from aspenfs.features.secrets.core.request import (
     JSON,
     NO_DATA,
     NOBODY,
     CallerIdentity,
+    Person,
     SecretsOperation,
     SecretsRequest,
     SecretsResponse,
@@ -279,6 +280,25 @@ class SecretsCore:
         with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
             identity = await self._identify(opened, caller, entry)
             return Authorizer(identity, await opened.policies.acl(identity))
+
+    async def admit_person(
+        self, find: Callable[[People], Awaitable[Person]], proof: str, caller: CallerCredentials, path: str
+    ) -> "Authorizer":
+        """Admits, like `admit`, an entity that another program has authenticated, such as sshd by a key.
+
+        It has the policies of the entity and its groups. `proof` stands in the audit trail in place of an
+        accessor. Raises Sealed, and AccessDenied if `find` returns NOBODY or a disabled entity.
+        """
+        await self.seal.prepare()
+        opened = self.opened()
+        with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
+            person = await find(opened.people)
+            known = CallerIdentity(name=proof, entity=person.name, remote=caller.remote, person=person)
+            entry.identified(replace(known, token=proof))
+            if person is NOBODY:
+                raise errors.AccessDenied("permission denied: nobody has this key or name")
+            check_enabled(person)
+            return Authorizer(known, await opened.policies.acl(known))
 
     async def permit(
         self,

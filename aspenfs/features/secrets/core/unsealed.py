@@ -24,6 +24,7 @@ from aspenfs.features.secrets.core.executor import Executor, run_inline
 from aspenfs.features.secrets.core.identity.engine import IdentityEngine
 from aspenfs.features.secrets.core.identity.index import IDENTITY, IdentityIndex
 from aspenfs.features.secrets.core.identity.people import Accounts, People, no_accounts
+from aspenfs.features.secrets.core.identity.personal import PersonalData
 from aspenfs.features.secrets.core.identity.rows import IdentityRows
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable, Tuning
@@ -102,6 +103,7 @@ class UnsealedCore:
         self.users = UnixUsers(self.storage_of(USERS))
         identities = IdentityRows(self.storage_of(IDENTITY), IdentityIndex(store), clock, entropy)
         self.people = People(identities, self.users, accounts)
+        self.personal = PersonalData(identities)
         self.tokens = Tokens(
             self.storage_of(TOKENS),
             clock,

@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth import names
 from aspenfs.features.secrets.core.identity.index import TOKEN, UNIX
-from aspenfs.features.secrets.core.identity.people import ALIAS_CHARS_MAX
+from aspenfs.features.secrets.core.identity.people import ALIAS_CHARS_MAX, NAME_BYTES_MAX
 from aspenfs.features.secrets.core.identity.rows import (
     ENTITY,
     GROUP,
@@ -18,9 +18,9 @@ from aspenfs.features.secrets.core.identity.rows import (
     IdentitySubject,
     alias_name,
 )
+from aspenfs.features.secrets.core.identity.ssh_keys import KEYS_MAX
 from aspenfs.features.secrets.core.request import DONE, JSON, SecretsResponse
 
-NAME_BYTES_MAX: Final = 128
 MERGED_MAX: Final = 32  # so that all rows of an entity fit into one commit
 METADATA_MAX: Final = 64
 TEXT_MAX: Final = 512  # characters of a key or value of metadata
@@ -103,7 +103,7 @@ class IdentityEditor:
             await self._draft.set_members(kind, group.id, ())
 
     async def merge(self, data: JSON) -> SecretsResponse:
-        """Moves the aliases, groups and tokens of some entities to another, and deletes them."""
+        """Moves the aliases, groups, tokens and SSH keys of some entities to another, and deletes them."""
         heir = await self._existing(ENTITY, fields.text(data, "to_entity_id"))
         sources = [
             await self._existing(ENTITY, id_) for id_ in sorted({*fields.texts(data, "from_entity_ids")})
@@ -131,6 +131,9 @@ class IdentityEditor:
         merged = (*heir.merged, *(id_ for source in sources for id_ in (source.id, *source.merged)))
         if len(merged) > MERGED_MAX:
             raise errors.InvalidArgument(f"an entity can absorb {MERGED_MAX} others, more may not be")
+        heir = replace(heir, ssh_keys=tuple(key for one in everyone for key in one.ssh_keys))
+        if len(heir.ssh_keys) > KEYS_MAX:
+            raise errors.InvalidArgument(f"an entity can have {KEYS_MAX} SSH keys: remove some first")
         for source in sources:
             self._draft.remove(source)
         self._draft.put(replace(heir, aliases=tuple(aliases), groups=tuple(sorted(groups)), merged=merged))

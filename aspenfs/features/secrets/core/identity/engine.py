@@ -9,7 +9,8 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth import names
-from aspenfs.features.secrets.core.identity.edits import NAME_BYTES_MAX, IdentityEditor, check_fields
+from aspenfs.features.secrets.core.identity.edits import IdentityEditor, check_fields
+from aspenfs.features.secrets.core.identity.people import NAME_BYTES_MAX
 from aspenfs.features.secrets.core.identity.rows import (
     ENTITY,
     GROUP,

@@ -64,6 +64,15 @@ class IdentityIndex:
         """Returns the user name or uid that is an entity's alias in auth/unix."""
         return self.one("account", entity)
 
+    def key_owner(self, fingerprint: str) -> str:
+        """Returns the id of the entity that has the SSH key with this fingerprint."""
+        return self.one("ssh-key", fingerprint)
+
+    def signature_of(self, entity: str) -> tuple[str, str]:
+        """Returns the name and the address that an entity has set for its commits. Either may be empty."""
+        full_name, _, email = self.one("signature", entity).partition("<")
+        return full_name, email
+
     def of_account(self, uid: int | None, name: str) -> str:
         """Returns the entity of a local user: the one with its uid or name as an alias, or else the one of
         its name, unless that is another local user's. Root has none.

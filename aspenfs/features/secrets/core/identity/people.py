@@ -28,6 +28,7 @@ from aspenfs.lru import Lru
 CACHE_NS: Final = 5_000_000_000  # after which the host's users and groups are looked up again
 PEOPLE_KEPT: Final = 10_000
 ALIAS_CHARS_MAX: Final = 1024
+NAME_BYTES_MAX: Final = 128
 _DELETED: Final = Person(is_disabled=True)
 
 
@@ -69,6 +70,19 @@ class People:
 
     async def of_user(self, uid: int, gid: int) -> Person:
         return await self._cached(("", str(uid), gid)) if uid else NOBODY
+
+    async def of_key(self, fingerprint: str) -> Person:
+        """Returns the entity that has this SSH key, or NOBODY."""
+        entity = await self._rows.get(ENTITY, self._index.key_owner(fingerprint[:NAME_BYTES_MAX]))
+        if entity is None or all(key.fingerprint != fingerprint for key in entity.ssh_keys):
+            return NOBODY
+        return await self._cached((entity.id, "", None))
+
+    async def named(self, name: str) -> Person:
+        """Returns the entity of this name with its policies, or NOBODY."""
+        id_ = self._index.named(ENTITY, name[: NAME_BYTES_MAX + 1])
+        person = await self._cached((id_, "", None)) if id_ else NOBODY
+        return person if person.name.lower() == name.lower() else NOBODY
 
     async def _cached(self, key: tuple[str, str, int | None]) -> Person:
         id_, name, gid = key

@@ -20,6 +20,7 @@ from aspenfs.features.secrets.core.identity.index import (
     generated_name,
     segment,
 )
+from aspenfs.features.secrets.core.identity.ssh_keys import PersonalKey
 from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
@@ -50,7 +51,10 @@ class IdentityAlias:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IdentitySubject:
-    """An entity or a group. `groups` contain it directly. `merged` are the entities that it has absorbed."""
+    """An entity or a group. `groups` contain it directly. `merged` are the entities that it has absorbed.
+
+    `full_name`, `email` and `ssh_keys` are set by the entity itself (`personal.py`).
+    """
 
     kind: str
     id: str
@@ -65,6 +69,9 @@ class IdentitySubject:
     merged: tuple[str, ...] = ()
     is_disabled: bool = False
     is_external: bool = False
+    full_name: str = ""
+    email: str = ""
+    ssh_keys: tuple[PersonalKey, ...] = ()
 
     def alias_in(self, accessor: str) -> IdentityAlias | None:
         return next((alias for alias in self.aliases if alias.accessor == accessor), None)
@@ -77,6 +84,8 @@ class IdentitySubject:
         rows: list[tuple[str, ...]] = [("name", id_, self.name), (f"{kind}-name", self.name.lower(), id_)]
         rows += [("disabled", id_)] if self.is_disabled else []
         rows += [("merged", former, id_) for former in self.merged]
+        rows += [("ssh-key", key.fingerprint, id_) for key in self.ssh_keys]
+        rows += [("signature", id_, f"{self.full_name}<{self.email}")] if self.full_name or self.email else []
         for group in self.groups:
             rows += [("in", id_, group), (f"{kind}-members", group, id_)]
         for alias in self.aliases:
@@ -112,6 +121,7 @@ class IdentityRows:
             return 0, None
         values = json.loads(entry.value)
         values["aliases"] = [IdentityAlias(**alias) for alias in values["aliases"]]
+        values["ssh_keys"] = [PersonalKey(**key) for key in values.get("ssh_keys", ())]
         values = {name: tuple(value) if isinstance(value, list) else value for name, value in values.items()}
         return self._parsed.keep(row, (entry.revision, IdentitySubject(**values)))
 
