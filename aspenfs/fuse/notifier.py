@@ -16,7 +16,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from itertools import islice
 from time import monotonic
 from typing import Final, NamedTuple, Protocol
@@ -247,6 +247,15 @@ class Notifier:
         with self._changed:
             self._kernel_calls += 1
             self._unknown += failure in _HARMLESS
+
+    async def extend(self, inode: int, content: bytes) -> None:
+        """Raises the size that the kernel has for a file to that of `content`, by storing its last byte. The
+        kernel may wait for a page that is being read, so a thread does it.
+        """
+        with suppress(OSError):  # it has forgotten the inode
+            await trio.to_thread.run_sync(
+                pyfuse3.notify_store, inode, len(content) - 1, content[-1:], abandon_on_cancel=True
+            )
 
     async def write_back(self, inode: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that were changed through mappings have been written, and

@@ -68,6 +68,9 @@ class KernelCache(Protocol):
     def drop_attributes(self, inode: int) -> None:
         """Drops the inode's cached attributes synchronously."""
 
+    async def extend(self, inode: int, content: bytes) -> None:
+        """Raises the size that the kernel has for a file to that of `content`."""
+
     def mark(self) -> int:
         """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
 
@@ -117,6 +120,9 @@ class NoKernel:
         return False
 
     def drop_attributes(self, inode: int) -> None:
+        pass
+
+    async def extend(self, inode: int, content: bytes) -> None:
         pass
 
     def mark(self) -> int:

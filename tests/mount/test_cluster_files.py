@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mount.copying import sent
 from tests.mount.mounting import Mount, wait_for
 
 SENDFILE = """
@@ -51,3 +52,12 @@ def test_events_can_be_followed(own_mount: Mount, tmp_path: Path) -> None:
             assert wait_for(lambda: seen.read_text() == events.read_text(), 60)
         finally:
             tail.terminate()
+
+
+def test_sendfile_gets_all_of_a_file_that_grew_since_the_last_stat(mount: Mount) -> None:
+    revision = mount.mountpoint / "cluster" / "revision"
+    first = now = revision.read_bytes()
+    while len(now) == len(first):
+        (mount.mountpoint / "kv" / "counter").write_bytes(now)
+        now = sent(revision)
+        assert now.endswith(b"\n")

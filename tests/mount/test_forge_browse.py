@@ -2,7 +2,6 @@
 
 import itertools
 import os
-import shutil
 import stat
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.features.forge.gits import commit, git, make, run
+from tests.mount.copying import sent
 from tests.mount.mounting import Mount, wait_for
 
 NOBODY = 65534
@@ -81,7 +81,7 @@ def test_logs_diffs_blame_and_objects_are_those_of_git(pushed: tuple[Path, Path]
         "objects/" + git(work, "rev-parse", "--short", "v1"): "cat-file tag v1",
     }.items():
         expected = run(work, "git", "-c", "core.quotePath=false", *command.split()).stdout
-        assert shutil.copyfile(shown / path, work / "copy").read_bytes() == expected, path  # by sendfile(2)
+        assert sent(shown / path) == expected, path
         assert run(shown, "cat", path).stdout == expected, path
     for path in ("diff/main", "diff/main..", "diff/--output=x..main", "blame/main/none", "log/none"):
         assert not (shown / path).exists()

@@ -1,5 +1,6 @@
 """ForgeTree: the directory forge/ of a mount. It passes each call to a method of a node (`nodes.py`)."""
 
+import os
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
@@ -18,6 +19,7 @@ from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedFile, describe
 from aspenfs.kv.types import Event
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
@@ -179,7 +181,10 @@ class ForgeTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         node = await self._node(ino, caller)
         await node.enter(caller)
-        return await node.open(flags, caller)
+        file = await node.open(flags, caller)
+        if isinstance(file, FrozenFile) and file.content and not flags & os.O_ACCMODE:
+            await self._mount.extend(ino, file.content)
+        return file
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller

@@ -304,7 +304,10 @@ class ClusterTree(Tree):
             if caller.uid not in (0, self._uid):  # -o uid= shows the kernel another owner
                 raise errors.AccessDenied("events name what only root and the daemon's user may see")
             return await open_stream(self.stream)
-        return ClusterFile(self, ino, self.made(ino, anew=True).content)
+        told, content = self._made.get(ino), self.made(ino, anew=True).content
+        if told is not None and len(content) > len(told.content):
+            await self.mount.extend(ino, content)
+        return ClusterFile(self, ino, content)
 
     async def prepare_listing(self, ino: int) -> None:
         if child := self._child_of(ino):
