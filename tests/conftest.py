@@ -32,7 +32,11 @@ def _configure_hypothesis() -> None:
     examples, unless `--hypothesis-profile explore` asks for new ones.
     """
     from hypothesis import HealthCheck, settings
+    from hypothesis.internal.conjecture import providers
 
+    # It would parse every module of ours for constants to try. That takes longer than the property tests,
+    # and each new constant would change their examples.
+    providers.is_local_module_file = lambda _: False
     settings.register_profile(
         "explore",
         max_examples=sized(40, long=100),

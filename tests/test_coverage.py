@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.sizes import long_only
 from tools.coverage_environment import drop_reached_probes
 
 TOOLS = Path(__file__).resolve().parents[1] / "tools"
@@ -83,6 +84,7 @@ def test_lines_count_up_to_an_exception_or_a_kill_and_no_further(project: Path) 
     assert coverage(project, "missing") == AFTER_MAIN
 
 
+@long_only
 def test_report_includes_files_that_nothing_imports(project: Path) -> None:
     (project / "aspenfs/unused.py").write_text("a = 1\nb = 2\n")
     coverage(project, "run", *MAIN, exit_code=-signal.SIGKILL)
@@ -92,6 +94,7 @@ def test_report_includes_files_that_nothing_imports(project: Path) -> None:
     assert "no measured file in cli" in coverage(project, "missing", "cli", exit_code=1)
 
 
+@long_only
 def test_child_of_another_user_with_an_empty_environment_counts(project: Path) -> None:
     user = 65534 if os.geteuid() == 0 else None
     parent = f"import subprocess, sys; subprocess.run([sys.executable, *{MAIN}], env={{}}, user={user})"
@@ -99,12 +102,14 @@ def test_child_of_another_user_with_an_empty_environment_counts(project: Path) -
     assert coverage(project, "missing") == AFTER_MAIN
 
 
+@long_only
 def test_installed_command_counts(project: Path) -> None:
     parent = "import subprocess, sys; subprocess.run([sys.prefix + '/bin/aspen'], env={'PYTHONPATH': '.'})"
     assert coverage(project, "run", "-c", parent) == ""
     assert coverage(project, "missing") == "aspenfs/cli/aspen.py: 13, 19-21, 25\n"
 
 
+@long_only
 def test_earlier_runs_and_copies_of_the_source_do_not_count(project: Path) -> None:
     shutil.copytree(project / "aspenfs", project / "copy/aspenfs")
     coverage(project, "run", *MAIN, exit_code=-signal.SIGKILL)
@@ -113,12 +118,14 @@ def test_earlier_runs_and_copies_of_the_source_do_not_count(project: Path) -> No
     assert coverage(project, "missing") == UNTOUCHED
 
 
+@long_only
 def test_docstrings_stay_and_only_the_measured_python_has_probes(project: Path) -> None:
     script = "import aspenfs.cli.aspen as m; print(m.__doc__, m.main.__doc__, '_coverage_0' in vars(m))"
     assert coverage(project, "run", "-c", script) == "The module. The function. True\n"
     assert python(project, "-c", script) == "The module. The function. False\n"
 
 
+@long_only
 def test_remaining_probes_count_after_the_reached_ones_are_dropped(project: Path) -> None:
     (project / "aspenfs/before.py").write_text("a = 1\nb = 2\n")
     coverage(project, "run", "-c", "import aspenfs.cli.aspen")
@@ -128,12 +135,14 @@ def test_remaining_probes_count_after_the_reached_ones_are_dropped(project: Path
     assert coverage(project, "missing") == "aspenfs/before.py: 1-2\naspenfs/cli/aspen.py: 13, 19-21, 25\n"
 
 
+@long_only
 def test_file_edited_during_the_run_runs_as_edited_and_is_named(project: Path) -> None:
     script = "open('aspenfs/cli/aspen.py', 'w').write('print(7)'); import aspenfs.cli.aspen"
     assert coverage(project, "run", "-c", script) == "7\n"
     assert "changed since the run began: aspenfs/cli/aspen.py" in coverage(project, "report")
 
 
+@long_only
 def test_second_run_is_refused_while_the_first_goes_on(project: Path) -> None:
     second = [sys.executable, "tools/coverage", "run", "-c", "pass"]
     assert "another run" in coverage(project, "run", "-c", f"import subprocess; subprocess.run({second})")

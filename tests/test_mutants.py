@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sizes import long_only
+
 TOOL = Path(__file__).resolve().parents[1] / "tools" / "mutants"
 PRODUCT = "def double(n: int) -> int:\n    return n * 2\n\n\ndef triple(n: int) -> int:\n    return n * 3\n"
 TESTS = """from product import double, triple
@@ -66,6 +68,7 @@ tests = "tests/test_product.py::{test}"
 """
 
 
+@long_only
 def test_a_fault_is_caught_or_missed_and_the_project_stays_as_it_is(project: Path) -> None:
     (project / "tests/mutants/a.toml").write_text(fault("n * 2", "n + 2") + fault("n * 2", "n * 4"))
     (project / "tests/mutants/b.toml").write_text(fault("n * 3", "n * 4", "test_triple"))
@@ -74,6 +77,7 @@ def test_a_fault_is_caught_or_missed_and_the_project_stays_as_it_is(project: Pat
     assert (project / "product.py").read_text() == PRODUCT
 
 
+@long_only
 def test_a_fault_that_shows_nothing_is_broken(project: Path) -> None:
     (project / "tests/mutants/a.toml").write_text(
         fault("n * 5", "n * 4")  # is not there

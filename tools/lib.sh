@@ -131,22 +131,9 @@ install_servers() {
     echo "$digest" >"$VENV/.servers-digest"
 }
 
-# set_up run|dev: everything that is missing, and nothing twice.
-set_up() {
-    local part=$1 python
-    install_missing "${DEBIAN_RUN[@]}"
-    if [ "$part" = dev ]; then install_missing "${DEBIAN_DEV[@]}"; fi
-    # The checkout's own directory is the lock, so that two runs do not build one environment.
-    exec {setup_lock}<"$ROOT"
-    flock "$setup_lock"
-    if ! "$VENV/bin/python" -c 'import pip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-        python=$(find_python) || {
-            install_debian python3 python3-venv python3-dev
-            python=$(find_python)
-        } || die "no Python 3.11 or newer with venv and headers" "name one: PYTHON=/path/to/python3 $TOOL"
-        say "making the Python environment .venv with $python ($("$python" -V))"
-        quietly "$python" -m venv --clear "$VENV" || die "cannot make $VENV" "see above"
-    fi
+# fill_environment run|dev: the locked packages.
+fill_environment() {
+    local part=$1
     if [ "$(cat "$VENV/.run-digest" 2>/dev/null)" != "$(environment_digest run)" ]; then
         say "installing the locked Python packages into .venv"
         pip_install --require-hashes -r "$ROOT/requirements-build.lock"
@@ -161,9 +148,34 @@ set_up() {
         quietly "$VENV/bin/python" -m pip check || die "the lock files do not fit together" "tools/lock.py writes them anew"
         environment_digest dev >"$VENV/.dev-digest"
     fi
-    if [ "$part" = dev ]; then install_servers; fi
     # Where Python may not write bytecode, each daemon and command would compile the source again.
     "$VENV/bin/python" -m compileall -q "$ROOT/aspenfs" >/dev/null || true
+}
+
+# set_up run|dev: everything that is missing, and nothing twice.
+set_up() {
+    local part=$1 python filling
+    install_missing "${DEBIAN_RUN[@]}"
+    # The checkout's own directory is the lock, so that two runs do not build one environment.
+    exec {setup_lock}<"$ROOT"
+    flock "$setup_lock"
+    if ! "$VENV/bin/python" -c 'import pip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        python=$(find_python) || {
+            install_debian python3 python3-venv python3-dev
+            python=$(find_python)
+        } || die "no Python 3.11 or newer with venv and headers" "name one: PYTHON=/path/to/python3 $TOOL"
+        say "making the Python environment .venv with $python ($("$python" -V))"
+        quietly "$python" -m venv --clear "$VENV" || die "cannot make $VENV" "see above"
+    fi
+    if [ "$part" = dev ]; then # side by side, since each mostly waits or uses one core
+        fill_environment dev &
+        filling=$!
+        install_missing "${DEBIAN_DEV[@]}"
+        wait "$filling" || exit
+        install_servers
+    else
+        fill_environment run
+    fi
     exec {setup_lock}<&-
 }
 

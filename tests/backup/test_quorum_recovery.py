@@ -30,6 +30,7 @@ from tests.backup.backed_up import FILES, OTHER_NODE, fill, read_file
 from tests.cluster.store.killed import killed_at
 from tests.cluster.store.test_replay_floor import Node
 from tests.kv.subject import FakeClock
+from tests.sizes import long_only
 
 SEGMENT_BYTES = 1 << 16
 HARD_STATE = (9, OTHER_NODE.to_bytes(8, "little"))
@@ -223,6 +224,7 @@ def everything(directory: Path) -> dict[str, bytes]:
     }
 
 
+@long_only
 def test_a_recovery_killed_anywhere_leaves_the_old_node_or_the_new_one(tmp_path: Path) -> None:
     last = a_survivor(tmp_path / "made")
     origin = tmp_path / "origin"

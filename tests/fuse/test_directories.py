@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.fuse.toydaemon import ToyDaemon
+from tests.sizes import cases
 
 pytestmark = pytest.mark.mount
 
@@ -37,7 +38,7 @@ for _ in range(5): assert os.listdir(d + "/sub") == []
 """
 
 
-@pytest.mark.parametrize("options", [(), ("--asked",), ("--stock",), ("--asked", "--stock")])
+@pytest.mark.parametrize("options", cases((), ("--asked", "--stock"), long=[("--asked",), ("--stock",)]))
 def test_directories_are_the_same_however_they_are_opened(tmp_path: Path, options: tuple[str, ...]) -> None:
     with MemoryDaemon(tmp_path / "mount", *options) as daemon:
         daemon.run_in_mount(USE)

@@ -26,7 +26,7 @@ from tests.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid,
 from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 MOUNT_FAILED = 32  # mount(8)
 DEAD = f"{os.strerror(errno.ENOTCONN)}|{os.strerror(errno.ECONNABORTED)}"
@@ -503,6 +503,7 @@ def work(files: Path, count: int) -> None:
 
 
 @pytest.mark.usefixtures("unforked")
+@long_only
 def test_ten_thousand_operations_leave_no_descriptors_and_no_memory_behind(own_mount: Mount) -> None:
     files = own_mount.mountpoint / "files"
     work(files, OPERATIONS)  # until caches, pools and the log's first segments have their size

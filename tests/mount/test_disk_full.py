@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.mounting import Mount, alive, wait_for
+from tests.sizes import long_only
 
 pytestmark = pytest.mark.mount
 CHUNK = 1 << 20
@@ -129,6 +130,7 @@ def test_full_disk_refuses_writers_serves_readers_and_recovers_by_deleting_files
     assert_intact(there)
 
 
+@long_only
 def test_a_disk_that_is_filled_whenever_there_is_room_recovers_by_deleting_files(small: Mount) -> None:
     """What was written in part is collected while the disk is full, and whoever waits for it writes again:
     never so much that deleting files would no longer help."""

@@ -12,6 +12,7 @@ import pytest
 
 from tests.features.forge.gits import commit, git, make, refused, run
 from tests.mount.mounting import Mount, wait_for
+from tests.sizes import long_only
 
 NOBODY = 65534
 _numbers = itertools.count(1)
@@ -71,6 +72,7 @@ def test_who_may_not_write_or_read_is_refused(mount: Mount, disk: Path) -> None:
     assert "unable to create temporary object directory" in said
 
 
+@long_only
 def test_a_file_of_more_than_a_hundred_chunks(mount: Mount, bare: Path, disk: Path) -> None:
     """A transaction counts a hundred chunks: its pack is committed in parts."""
     work = make(disk / "work")

@@ -22,6 +22,7 @@ from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import ask, aspen, assert_reads, content, problems, refused, wait_moved, write
+from tests.sizes import long_only
 
 URL = "s3://chunks/demo"
 SIZE = 9 * MIB
@@ -72,6 +73,7 @@ def start_without_variables(node: Node) -> None:
     node.extra = extra
 
 
+@long_only
 def test_a_prefix_has_one_cluster_and_nothing_leaks(hosts: Cluster, bucket: Bucket) -> None:
     node, other, _ = hosts
     refusal = refused(other, "init", "demo", str(other.mountpoint), *other.addresses, "--chunks", URL)
@@ -176,6 +178,7 @@ def test_a_snapshot_keeps_the_objects_of_a_removed_file(hosts: Cluster) -> None:
     assert aspen(node, "check").endswith(b"clean\n")
 
 
+@long_only
 def test_a_thin_backup_is_only_read_or_copied(hosts: Cluster, bucket: Bucket, tmp_path: Path) -> None:
     node, reader, copier = hosts
     file = tmp_path / "thin"

@@ -18,7 +18,7 @@ from aspenfs.sim.workloads.journal import JournalWorkload
 from aspenfs.sim.workloads.services import SimClientTasks
 from aspenfs.sim.workloads.topics import TopicWorkload
 from tests.sim.scenario import Scenario
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 SEEDS, STEPS = [2, 3, 5], 15_000
 
@@ -45,6 +45,7 @@ def test_no_message_or_event_is_lost_doubled_or_reordered(seed: int) -> None:
     ],
     ids=["a silent gap", "an event twice", "an early removal"],
 )
+@long_only
 def test_the_checks_notice(
     check: str, sabotage: tuple[object, str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from aspenfs.kv.types import delete, put
 from aspenfs.limits import CERTIFICATE_S
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
 from tests.cluster.peers.nodes import in_trio, until
+from tests.sizes import long_only
 
 
 def keys_of(member: Member) -> list[bytes]:
@@ -291,6 +292,7 @@ async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: 
 
 
 @in_trio
+@long_only
 async def test_a_rotation_whose_new_key_was_lost_begins_anew(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()

@@ -17,7 +17,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.kv import records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from tests.cluster.state.old_state import compact
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 FLIPS = int(os.environ.get("ASPEN_FLIPS", sized(60, long=150)))
 Items = dict[bytes, Record]
@@ -60,6 +60,7 @@ def check_salvage(file: Path, items: Items) -> bool:
     return len(items) - len(found.rows) < 60
 
 
+@long_only
 def test_every_answer_is_right_or_an_error_whatever_byte_has_changed(
     tmp_path: Path, sound: tuple[bytes, Items]
 ) -> None:

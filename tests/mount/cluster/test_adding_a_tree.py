@@ -12,6 +12,7 @@ import pytest
 from tests.mount import forking
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import ROOT, Mount
+from tests.sizes import long_only
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -42,6 +43,7 @@ def chunks(cluster):
     return [(status := node.status()) and status["figures"]["blob_chunks"] for node in cluster]
 
 
+@long_only
 def test_a_tree_in_one_folder_and_one_line(tmp_path):
     page = (ROOT / "docs/dev/adding-a-tree.md").read_text()
     *modules, line = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)

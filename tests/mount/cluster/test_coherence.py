@@ -12,7 +12,7 @@ import pytest
 
 from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.clusters import Cluster, Node
-from tests.sizes import sized
+from tests.sizes import cases, long_only, sized
 
 SMALL_LOG = True
 
@@ -360,6 +360,7 @@ def steps():
 # --- git ---
 
 
+@long_only
 def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
     first, second, third = cluster
     git = "git -c user.name=t -c user.email=t@example.org -c safe.directory='*' -C files/work"
@@ -420,7 +421,7 @@ def steps():
 # --- a node that was alone ---
 
 
-@pytest.mark.parametrize("has_network", [False, True])
+@pytest.mark.parametrize("has_network", cases(False, long=[True]))
 def test_a_mount_that_was_alone_relies_on_nothing_when_others_come(
     own_cluster: Cluster, has_network: bool
 ) -> None:
@@ -575,7 +576,9 @@ for n in range(100):
 
 @pytest.mark.parametrize(
     ("mode", "size"),
-    [("open", 8 << 10), ("open", 128 << 10), ("open", 1 << 20), ("strict", 4), ("strict", 1 << 20)],
+    cases(
+        ("open", 8 << 10), ("open", 1 << 20), ("strict", 4), long=[("open", 128 << 10), ("strict", 1 << 20)]
+    ),
 )
 def test_a_write_past_the_pages_that_is_to_be_synced_waits_for_a_majority(
     cluster: Cluster, mode: str, size: int

@@ -13,6 +13,7 @@ from tests.mount.chaos_faults import SmallDisk
 from tests.mount.chaos_series import Series
 from tests.mount.clusters import COMMAND_S, Cluster, Node
 from tests.mount.mounting import ROOT
+from tests.sizes import cases, long_only
 
 NOWSYNC, WSYNC = 2, 3  # nodes
 ACCEPTED = "files_changes_accepted"
@@ -114,7 +115,8 @@ def test_hosts_that_take_turns_in_a_held_directory_lose_nothing(
 
 
 @pytest.mark.parametrize(
-    ("number", "fault"), [(NOWSYNC, "hangs"), (NOWSYNC, "is cut off"), (WSYNC, "is cut off"), (WSYNC, "dies")]
+    ("number", "fault"),
+    cases((NOWSYNC, "is cut off"), (WSYNC, "dies"), long=[(NOWSYNC, "hangs"), (WSYNC, "is cut off")]),
 )
 def test_the_others_go_on_without_a_holder_which_loses_only_its_last_changes_and_reports_them(
     cluster: Cluster, number: int, fault: str
@@ -151,6 +153,7 @@ def test_a_holder_with_a_full_disk_refuses_new_data_and_gives_its_directory_up(
         finish()
 
 
+@long_only
 def test_a_tree_is_unpacked_built_and_pushed_and_its_host_is_killed_in_the_next_work(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.clusters import Cluster, Node
+from tests.sizes import long_only
 
 pytestmark = pytest.mark.mount
 
@@ -38,6 +39,7 @@ def problems(node: Node) -> str:
     return str((node.status() or {}).get("problems"))
 
 
+@long_only
 def test_a_full_member_is_named_everywhere_and_keeps_no_deleted_file(cluster: Cluster, disk: Path) -> None:
     first, _, third = cluster
     first.sh("mkdir files/many; dd if=/dev/urandom of=files/large bs=1M count=8 conv=fsync status=none")

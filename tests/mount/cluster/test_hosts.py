@@ -10,6 +10,7 @@ import pytest
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import thread_states
 from tests.mount.networks import HostNetwork, namespaces_work
+from tests.sizes import long_only
 
 pytestmark = [
     pytest.mark.mount,
@@ -81,6 +82,7 @@ def test_a_host_that_lost_the_file_with_its_addresses_is_found(cluster: Cluster)
     assert json.loads((third.state / "peer.json").read_text())["name"] == "n3"
 
 
+@long_only
 def test_hosts_that_all_got_other_addresses_find_each_other_by_one_command(
     cluster: Cluster, network: HostNetwork
 ) -> None:
@@ -100,6 +102,7 @@ def test_hosts_that_all_got_other_addresses_find_each_other_by_one_command(
     cluster.wait_healthy()
 
 
+@long_only
 def test_a_host_that_listens_at_an_address_it_lost_says_what_to_do(
     cluster: Cluster, network: HostNetwork
 ) -> None:

@@ -13,6 +13,7 @@ from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
 from tests.mount.clusters import NAME, Cluster, Node
 from tests.mount.mounting import alive
+from tests.sizes import cases, long_only
 
 SMALL_LOG = True
 
@@ -140,6 +141,7 @@ def test_node_that_reaches_nobody_says_whom_it_tried(cluster: Cluster, stranger:
         assert cluster.network.advertise(node.number) in said
 
 
+@long_only
 def test_join_to_an_address_where_nobody_finds_it_ends_and_is_mended_by_a_mount(
     cluster: Cluster, stranger: Node
 ) -> None:
@@ -251,7 +253,7 @@ def test_member_that_was_removed_gets_nothing_any_more(cluster: Cluster, strange
     assert "no member 'n4'" in first.refused("member", "demote", "n4")
 
 
-@pytest.mark.parametrize("asked", ["the leader", "another"])
+@pytest.mark.parametrize("asked", cases("the leader", long=["another"]))
 def test_leader_is_removed_and_its_host_joins_again_under_its_name(own_cluster: Cluster, asked: str) -> None:
     cluster = own_cluster.start()
     leader = cluster.wait_leader()

@@ -17,6 +17,7 @@ from tests.mount.cluster.test_quorum import refusal
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import usable_network, without_mounts
 from tests.mount.older.sitecustomize import RELEASE
+from tests.sizes import cases, long_only
 
 SMALL_LOG = True
 
@@ -66,7 +67,7 @@ def pair() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("environment", [{}, OLDER], ids=["this-kernel", "6.1"])
+@pytest.mark.parametrize("environment", cases(pytest.param(OLDER, id="6.1"), long=[{}]))
 def test_mounts_inside_stay_when_a_second_host_joins(pair: Cluster, environment: dict[str, str]) -> None:
     first, second = pair
     first.extra = environment
@@ -132,6 +133,7 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
         other.close()
 
 
+@long_only
 def test_mounts_inside_stay_when_the_state_is_replaced(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     away, other = (node for node in cluster if node is not leader)

@@ -11,6 +11,7 @@ import pytest
 
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import PORT, Network
+from tests.sizes import long_only
 
 SMALL_LOG = True
 
@@ -72,6 +73,7 @@ def members(node: Node) -> dict[str, Any]:
     return {row["name"]: row for row in json.loads(node.aspen("member", "list", "--json"))}
 
 
+@long_only
 def test_who_was_away_while_all_others_moved_finds_them_again(cluster: Cluster, network: Ports) -> None:
     first, second, third = cluster
     third.stop()

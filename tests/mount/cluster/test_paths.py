@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.clusters import Cluster
-from tests.sizes import sized
+from tests.sizes import cases, sized
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -108,7 +108,7 @@ def outcome(
     return result, listed(user)
 
 
-@pytest.mark.parametrize(("tree", "changer"), [("files", 1), ("files", 2), ("kv", 1)])
+@pytest.mark.parametrize(("tree", "changer"), cases(("files", 2), ("kv", 1), long=[("files", 1)]))
 def test_a_call_after_a_change_elsewhere_ends_as_on_a_local_disk(
     cluster: Cluster, tmp_path: Path, tree: str, changer: int
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 from tests.mount.clusters import Cluster
 from tests.mount.differential import Differential
 from tests.mount.mounting import ROOT
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True
@@ -26,6 +26,7 @@ LONG_ONLY: Final = (
 )  # fmt: skip
 
 
+@long_only
 def test_a_mount_of_several_answers_as_one_alone_does() -> None:
     left_out = LEFT_OUT + LONG_ONLY[: sized(len(LONG_ONLY), long=0)]
     chosen = " and ".join(f"not {part}" for part in left_out)

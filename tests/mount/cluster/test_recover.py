@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from tests.mount.clusters import Cluster
+from tests.sizes import long_only
 
 SMALL_LOG = True
 
@@ -64,6 +65,7 @@ def test_a_survivor_goes_on_as_a_new_cluster(own_cluster: Cluster) -> None:
     assert len(set(cluster.digests().values())) == 1
 
 
+@long_only
 def test_a_backup_of_a_follower_is_restored_and_others_join_it(own_cluster: Cluster) -> None:
     cluster = own_cluster.start()
     one, two, three = cluster

@@ -10,7 +10,7 @@ import pytest
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount
 from tests.mount.places import ext4_directory
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -70,6 +70,7 @@ def run_script(directory: Path, name: str, *place: str) -> str:
     return done.stdout
 
 
+@long_only
 def test_a_script_does_the_same_on_ext4_on_a_node_alone_and_on_three_hosts(cluster: Cluster) -> None:
     with ext4_directory() as right:
         expected = run_script(right, "a")

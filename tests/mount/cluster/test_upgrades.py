@@ -15,6 +15,7 @@ from tests.mount.cluster.test_catching_up import WHOLE_STATE
 from tests.mount.cluster.test_delegations import ACCEPTED, held_directory
 from tests.mount.clusters import Cluster, Node
 from tests.mount.releases import Release, upgrade
+from tests.sizes import long_only
 
 pytestmark = pytest.mark.mount
 REFUSED = "install the release there that the members run"
@@ -101,6 +102,7 @@ def fill(node: Node) -> str:
     return node.sh("cat kv/much/* | md5sum")
 
 
+@long_only
 def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     own_cluster: Cluster, old_release: Release
 ) -> None:
