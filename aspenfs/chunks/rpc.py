@@ -25,12 +25,12 @@ from aspenfs.chunks.bucket.settings import KEY_BYTES, LOCAL, BucketPlace, ChunkS
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.cluster.members import manager
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Handler
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.host import identity
 from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv import levels
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 from aspenfs.seams import Entropy, PeerRequests

@@ -16,7 +16,6 @@ from click.core import ParameterSource
 from aspenfs import errors
 from aspenfs.cli.member import print_members, state_of
 from aspenfs.cli.status_diagnosis import diagnose, is_locked
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
@@ -34,6 +33,7 @@ from aspenfs.fuse import mounts
 from aspenfs.host import installation_guard, installed
 from aspenfs.host.display import loss_text
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import FREE_SHARE_MIN
 
 _TIMEOUT_S: Final = 10.0  # unless --timeout is given; short, because the daemon may be hanging

@@ -8,10 +8,10 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.cli.status_diagnosis import is_locked
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.state import quarantine, scrubber
 from aspenfs.cluster.state.check import is_unfinished
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.state_swap import STATE_DIRECTORY
 
 _CHECK: Final = "`aspen check --offline` shows what is affected, and how to repair it"

@@ -14,12 +14,12 @@ from typing import Final
 
 from aspenfs.cli.mount_advice import mount_line
 from aspenfs.client.connection import is_listening
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.daemon import last_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
 from aspenfs.host import identity
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory, runtime_path
+from aspenfs.host.problem import ClusterProblem
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line

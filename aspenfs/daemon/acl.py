@@ -19,8 +19,8 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.levels import CLUSTER_ACL
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import absent, put

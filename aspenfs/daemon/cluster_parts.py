@@ -10,7 +10,7 @@ import trio
 from aspenfs.cluster.consensus.clock_watch import ClockWatch
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members.manager import MemberManager
-from aspenfs.cluster.members.overview import WAS_REMOVED, ClusterProblem, name_of
+from aspenfs.cluster.members.overview import WAS_REMOVED, name_of
 from aspenfs.cluster.members.peer_service import DeferredPeers, PeerService
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.members.upgrades import LevelUpgrader
@@ -31,6 +31,7 @@ from aspenfs.daemon.status.health_checks import HealthChecks
 from aspenfs.events.core import cluster_events
 from aspenfs.host import identity, installed
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv.levels import CLUSTER_ACL
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.control.command import Command
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features import Feature, records
 from aspenfs.features.record import Monitor, Startup
 from aspenfs.features.resources import Resources
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree

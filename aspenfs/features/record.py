@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay quick
     from starlette.routing import BaseRoute
 
-    from aspenfs.cluster.members.overview import ClusterProblem
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.check import ChunksOf, Problem
     from aspenfs.features.resources import Resources
+    from aspenfs.host.problem import ClusterProblem
     from aspenfs.kv.state import Scannable
     from aspenfs.vfs.tree import Tree
 

@@ -17,6 +17,7 @@ from aspenfs.cluster.raft.clock_rates import RateBounds
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
 from aspenfs.kv import levels
 
@@ -74,11 +75,6 @@ _RENEWAL: Final = "it is renewed by itself while a voter is connected: daemon.lo
 _NODE: Final = re.compile(r"\bnode (\d+)")
 
 Row = Mapping[str, Any]
-
-
-class ClusterProblem(NamedTuple):
-    cause: str
-    advice: str
 
 
 REFUSED: Final = "this node is refused"

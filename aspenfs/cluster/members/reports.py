@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.raft.types import NodeId
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import (
     MEMBERS_MAX,
     RELEASE_CHARS_MAX,

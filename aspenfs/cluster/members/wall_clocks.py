@@ -8,7 +8,7 @@ clocks' rates, which leases depend on (`cluster/raft/clock_rates.py`).
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import WALL_CLOCKS_APART_S
 
 _APART_NS: Final = WALL_CLOCKS_APART_S * 1_000_000_000

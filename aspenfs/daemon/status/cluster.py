@@ -12,7 +12,6 @@ from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members import overview
 from aspenfs.cluster.members.manager import MemberManager
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.members.reports import MemberReport, MemberReports
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.members.wall_clocks import wall_clock_problems
@@ -22,6 +21,7 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.transfer.client import StateTransferProgress
 from aspenfs.host.display import member_for_display, utc
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv import levels
 
 

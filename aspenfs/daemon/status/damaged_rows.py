@@ -10,9 +10,9 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.files.core.damage import RowDescription, describe_rows
+from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
 

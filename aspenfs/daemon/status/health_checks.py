@@ -13,7 +13,6 @@ from typing import Final
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import (
-    ClusterProblem,
     certificate_problem,
     duplicate_process_problems,
     name_of,
@@ -22,6 +21,7 @@ from aspenfs.cluster.members.peer_service import PeerService
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.status.cluster import ChunkFacts
 from aspenfs.daemon.status.damaged_rows import DamagedRows
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.seams import Clock
 
 _DAMAGED: Final = "run `aspen check` to see which files they belong to, and restore those"

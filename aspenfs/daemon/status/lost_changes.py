@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.changed_paths import paths_of
 from aspenfs.features.files.core.volume import Tasks, Volume
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.display import loss_text, utc
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.speculative.writes import EpochEnd
 from aspenfs.kv.types import Event
 from aspenfs.limits import LOSSES_MAX, LOST_PATHS_MAX

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
-    from aspenfs.cluster.members.overview import ClusterProblem
     from aspenfs.control.command import Command
     from aspenfs.features.etcd.service.supervisor import EtcdSupervisor
     from aspenfs.features.resources import Resources
+    from aspenfs.host.problem import ClusterProblem
 
 
 def _make(resources: Resources) -> EtcdSupervisor | None:

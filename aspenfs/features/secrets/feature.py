@@ -14,12 +14,12 @@ from aspenfs.features.record import Feature, Monitor, Startup
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
-    from aspenfs.cluster.members.overview import ClusterProblem
     from aspenfs.control.command import Call, Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.resources import Resources
     from aspenfs.features.secrets.service.audit.trail import AuditTrail
     from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.host.problem import ClusterProblem
 
 LOOK_S: Final = 10  # between two looks whether anything is due
 _LOGIN: Final = "aspenfs.features.secrets.cli.login"

@@ -7,9 +7,9 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.peers import frames
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock
 from aspenfs.limits import REPORT_PROBLEM_BYTES_MAX, REPORT_PROBLEMS_MAX, REPORT_S
 from tests.kv.subject import FakeClock

@@ -16,10 +16,10 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.cluster.peers import addresses
 from aspenfs.host import installation_guard
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.web.certificate import ReloadingCertificate
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,6 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.events.core import journal_reader
 from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.core.declaration import HookDeclaration
@@ -23,6 +22,7 @@ from aspenfs.features.hooks.service.ownership import HookOwnership
 from aspenfs.features.hooks.service.worker import HookWorker
 from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
 

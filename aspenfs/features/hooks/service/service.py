@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.core.rows import DECLARATION, TICKET
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.types import prefix_end
 
 if TYPE_CHECKING:

@@ -3,8 +3,8 @@
 from contextlib import suppress
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.secrets.core.seal.state import Seal
+from aspenfs.host.problem import ClusterProblem
 
 
 def figures(seal: Seal) -> dict[str, int]:

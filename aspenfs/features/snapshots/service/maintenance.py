@@ -9,13 +9,13 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.references import count_in, digest_of
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.snapshots import KEYSPACE
 from aspenfs.kv.types import Event
 from aspenfs.limits import FREE_SHARE_MIN

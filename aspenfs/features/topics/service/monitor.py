@@ -5,10 +5,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.catalog import TopicCatalog
 from aspenfs.features.warnings import RecentLosses, format_counts, ranked_names
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.seams import Clock
 
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not hide the others

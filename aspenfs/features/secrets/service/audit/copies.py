@@ -14,9 +14,9 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.secrets.core.audit.devices import Devices
 from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
 

@@ -23,10 +23,10 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.secrets.core.audit.chain import ChainLink, read_link
 from aspenfs.features.secrets.core.audit.records import OK, AuditRecord, TrailHead, TrailHeads
 from aspenfs.features.secrets.core.fields import show_time
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
 from aspenfs.seams import Clock
 

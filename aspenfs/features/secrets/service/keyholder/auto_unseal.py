@@ -16,9 +16,9 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.secrets.core.router import SecretsCore
 from aspenfs.features.secrets.core.seal.unseal_file import open_by_file
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.store import Store
 from aspenfs.limits import UNSEAL_MAJORITY_S
 

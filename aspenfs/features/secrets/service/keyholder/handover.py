@@ -16,13 +16,13 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.features.resources import Succession
 from aspenfs.features.secrets.core.audit.records import OK, AuditRecord
 from aspenfs.features.secrets.core.router import SecretsCore
 from aspenfs.features.secrets.core.seal.state import Seal
 from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.features.secrets.service.keyholder.frames import Descriptor
+from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
 
