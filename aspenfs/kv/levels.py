@@ -26,6 +26,7 @@ SAFE_PASSES: Final = 4  # no member loses sealed rows by a rotation during its p
 CLUSTER_ACL: Final = 4  # the mount option `acl` is recorded, and every later mount turns it on
 HOOK_SETTINGS: Final = 4  # hooks with headers, proxies, several keys, jitter, and other new settings
 AUDIT_DEVICES: Final = 4  # copies of the audit trail, which older releases would not write
+FORGE_REDIRECTS: Final = 4  # former names of repositories, which older releases would not free
 SSH_ENGINE: Final = 4  # mounts of the type ssh, which older releases cannot serve
 KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
 POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters

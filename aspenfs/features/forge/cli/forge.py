@@ -288,7 +288,7 @@ def set_(
 @click.argument("new_name")
 @click.pass_obj
 def rename(settings: GlobalOptions, name: str, new_name: str) -> None:
-    """Call the repository NAME NEW_NAME. Clones need its new path."""
+    """Call the repository NAME NEW_NAME. Its URLs work until NAME is taken again; its path does not."""
     ask(settings, "rename", name=name, new_name=new_name)
     click.echo(path_of(settings, new_name))
 

@@ -1,6 +1,7 @@
 """Finds, creates, renames and deletes repositories, and changes their settings."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -78,7 +79,8 @@ class Forge:
         for event in events:
             key = event.key
             if key.startswith(rows.KEYSPACE):
-                found = self._open.get(key[3 : 3 + rows.ID_BYTES]) if key[:3] != rows.NAME else None
+                has_id = key[:3] not in (rows.NAME, rows.REDIRECT)
+                found = self._open.get(key[3 : 3 + rows.ID_BYTES]) if has_id else None
                 if found is not None:
                     if key[:3] == rows.SETTINGS and event.record is None:
                         del self._open[found.id]
@@ -113,6 +115,18 @@ class Forge:
         if record is None:
             raise errors.NotFound(f"there is no repository {name}")
         return self.by_id(record.value)
+
+    def follow(self, name: str) -> Repository:
+        """Returns the repository that has this name, or else the one that had it last before a rename.
+
+        Raises NotFound like `find`.
+        """
+        key = name.removesuffix(".git").encode(errors="replace")
+        if self.store.get(rows.NAME + key) is None and (former := self.store.get(rows.REDIRECT + key)):
+            with suppress(errors.Stale):
+                if not (repository := self.by_id(former.value)).settings.deleted:
+                    return repository
+        return self.find(name)
 
     def names(self, folder: str = "") -> list[str]:
         """Returns the sorted names of all repositories below a folder."""
@@ -160,7 +174,8 @@ class Forge:
         """
         key, row = rows.NAME + settings.name.encode(), put(rows.SETTINGS + identity, pack_settings(settings))
         compares = [same, absent(key), *self._apart(settings.name)]
-        if not (await self.store.txn(compares, [put(key, identity), row, *also])).succeeded:
+        taken = [put(key, identity), delete(rows.REDIRECT + settings.name.encode())]
+        if not (await self.store.txn(compares, [*taken, row, *also])).succeeded:
             self._explain(settings.name)
 
     def _apart(self, name: str) -> list[Compare]:
@@ -225,7 +240,10 @@ class Forge:
         return settings
 
     async def rename(self, name: str, new_name: str, who: Principal) -> None:
-        """Renames a repository; its open files stay valid. Raises AlreadyExists if the new name is taken."""
+        """Renames a repository; its open files stay valid, and `follow` finds it by the old name too.
+
+        Raises AlreadyExists if the new name is taken.
+        """
         new_name = check_repository(new_name)
         repository = self.find(name)
         retry = retry_of(name)
@@ -233,10 +251,15 @@ class Forge:
             same, former = _settings_for_admin(repository, who, "rename it")
             old_key, new_key = rows.NAME + former.name.encode(), rows.NAME + new_name.encode()
             moved = pack_settings(replace(former, name=new_name))
-            result = await self.store.txn(
-                [same, absent(new_key), *self._apart(new_name)],
-                [delete(old_key), put(new_key, repository.id), put(rows.SETTINGS + repository.id, moved)],
-            )
+            changes = [
+                delete(old_key),
+                put(new_key, repository.id),
+                put(rows.SETTINGS + repository.id, moved),
+            ]
+            if self.store.alone or self.store.level >= levels.FORGE_REDIRECTS:
+                changes.append(put(rows.REDIRECT + former.name.encode(), repository.id))
+                changes.append(delete(rows.REDIRECT + new_name.encode()))
+            result = await self.store.txn([same, absent(new_key), *self._apart(new_name)], changes)
             if result.succeeded:
                 return
             if repository.same_settings() == same:
@@ -270,8 +293,17 @@ class Forge:
             while found := self.store.range(start, prefix_end(start), limit=SWEPT_ROWS, keys_only=True):
                 await self.store.txn([], [delete_range(start, found[-1][0] + b"\0")])
                 await self.chunks.yield_to_loop()
+        await self._sweep_redirects(identity)
         last = (rows.CHANGES, rows.COUNTS, rows.COLLECTION, rows.MIRROR, rows.SETTINGS)
         await self.store.txn([], [delete(kind + identity) for kind in last])
+
+    async def _sweep_redirects(self, identity: bytes) -> None:
+        start = rows.REDIRECT
+        while found := self.store.range(start, prefix_end(rows.REDIRECT), limit=SWEPT_ROWS):
+            for key in (key for key, record in found if record.value == identity):
+                await self.store.txn([compare_value(key, EQUAL, identity)], [delete(key)])
+            start = found[-1][0] + b"\0"
+            await self.chunks.yield_to_loop()
 
     async def sweep_deleted(self) -> None:
         """Finishes the deletions that were interrupted when a node stopped, and removes abandoned copies.

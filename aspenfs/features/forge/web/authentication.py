@@ -70,13 +70,13 @@ class Visitor:
         return self.is_named and self.allows(SecretsOperation.UPDATE, _path(repository))
 
     def find(self, name: str) -> Repository:
-        """Returns a repository that the client may read.
+        """Returns a repository that the client may read, also by a name that it had before a rename.
 
         An unreadable and a missing repository raise the same error: AccessDenied without a token, else
         NotFound.
         """
         try:
-            repository = self.service.forge.find(name)
+            repository = self.service.forge.follow(name)
             if self.may_read(repository):
                 return repository
         except errors.NotFound:

@@ -23,6 +23,7 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.pages.section import add_to
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.smart.router import routes
+from aspenfs.features.secrets.core.auth.token_rows import Token
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.site import Site
 from aspenfs.web.connection import HttpConnection, HttpPeer
@@ -82,6 +83,7 @@ class Served:
             self.answered.set()
 
         await self._app(scope, receive, send)
+        self.headers = dict(sent[0]["headers"])
         text = b"".join(one.get("body", b"") for one in sent).decode()
         return f"{sent[0]['status']} {text}" + "[cut]" * (len(sent) == 1 or sent[-1].get("more_body", False))
 
@@ -136,6 +138,42 @@ async def test_a_rare_request_gets_its_status_and_cause(
     answer = await served(address, body)
     assert answer.startswith(f"{code} "), answer
     assert printed in answer
+
+
+@in_team
+async def test_a_former_name_leads_readers_to_the_repository_until_it_is_taken(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served, forge = Served(team, tmp_path, monkeypatch), team.forge
+    await served.secrets.init()
+    await forge.rename("r", "between", ADMIN)
+    await forge.rename("between", "team/hidden", ADMIN)
+    refs = "/forge/r.git/info/refs?service=git-receive-pack"
+    assert team.first in await served(refs)
+    push = pkt_line.line(f"{'0' * 40} {team.first} refs/heads/b\0report-status side-band-64k".encode())
+    answer = await served("/forge/r.git/git-receive-pack", push + pkt_line.FLUSH + pack_of())
+    assert "now called team/hidden" in answer
+    assert "ok refs/heads/b" in answer
+    assert (await served("/forge/between/-/log/main/a%20b?page=2")).startswith("307 ")
+    assert served.headers[b"location"] == b"/forge/team/hidden/-/log/main/a%20b?page=2"
+
+    root = served.secrets.root_token
+    made = await served.secrets.core.opened().tokens.create(
+        Token(accessor="", policies=(), path="auth/token/create", created_ns=0)
+    )
+    served.secrets.root_token = made.auth["client_token"]
+    for address in (refs, "/forge/r"):
+        answer = await served(address)
+        assert answer.startswith("404 ")
+        assert "hidden" not in answer
+    served.secrets.root_token = root
+
+    await forge.create("r", ADMIN)
+    assert team.first not in await served(refs)
+    await forge.delete("r", ADMIN)
+    assert (await served(refs)).startswith("404 ")
+    await forge.delete("team/hidden", ADMIN)
+    assert not team.store.range(b"g/", b"g0")
 
 
 @in_team

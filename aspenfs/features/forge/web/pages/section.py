@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
+from urllib.parse import quote
 
 import trio
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
 from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
@@ -62,7 +63,19 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
         folder = await _repositories(visit, visitor, name)
         if folder.values["is_known"]:
             return folder
-    return await handler(RepositoryVisit(visit, visitor, visitor.find(name), rest))
+    repository = visitor.find(name)
+    if repository.settings.name != name:
+        return _to_new_name(visit, repository.settings.name, below)
+    return await handler(RepositoryVisit(visit, visitor, repository, rest))
+
+
+def _to_new_name(visit: Visit, name: str, below: bytes) -> Response:
+    """Redirects to the same page of a renamed repository, but not for good: the name can be taken again."""
+    path, query = (
+        f"/forge/{quote(name)}" + (f"/-/{quote(below)}" if below else ""),
+        visit.address.partition("?")[2],
+    )
+    return RedirectResponse(f"{path}?{query}" if query else path, 307)
 
 
 async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: str) -> WebPage:

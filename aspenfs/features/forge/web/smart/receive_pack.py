@@ -15,7 +15,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref_chain
-from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, printable_ref
+from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, check_repository, printable_ref
 from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -201,6 +201,12 @@ class ReceivePackServer:
         async with self._turns.take():
             allow_pauses(exchange.request.scope, PUSH_PAUSE_S)
             await push.run()
+
+
+def renamed_note(repository: Repository) -> str:
+    return (
+        f"this repository is now called {repository.settings.name}: change its URL with `git remote set-url`"
+    )
 
 
 def _resolve(repository: Repository, name: bytes) -> bytes | None:
@@ -408,6 +414,8 @@ class _Push:
 
     def _notes(self) -> Iterator[str]:
         """Yields the lines that git prints after `remote:`."""
+        if check_repository(self._exchange.request.path_params["name"]) != self._name:
+            yield renamed_note(self._repository)
         yield from map(self._note, self._patches)
         unknown = [
             option.partition("=")[0] for option in self._commands.options if not is_patch_option(option)
