@@ -16,6 +16,7 @@ DEBIAN_DEV=(
     "acl            command -v setfacl"
     "git            command -v git"
     "sqlite3        command -v sqlite3"
+    "git-lfs        command -v git-lfs"
     "rsync          command -v rsync"
     "make           command -v make"
     "iproute2       command -v ip"

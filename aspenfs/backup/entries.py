@@ -24,6 +24,7 @@ from aspenfs.features.files.core.namespace import Namespace
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.inode_stats import to_attr
 from aspenfs.features.forge.core import rows as forge_rows
+from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import SUFFIX
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -185,7 +186,7 @@ class BackupEntries:
 
 
 def _git_objects(repository: Repository) -> Iterator[tuple[bytes, list[Extent]]]:
-    """Yields the path and the extents of each pack in use, of its index, and of each loose object."""
+    """Yields the path and the extents of each pack in use, of its index, and of each loose or LFS object."""
     for name, stored in repository.packs.items():
         if not stored.retired_ns:
             stem = b"objects/pack/pack-" + name.hex().encode()
@@ -195,6 +196,10 @@ def _git_objects(repository: Repository) -> Iterator[tuple[bytes, list[Extent]]]
         if (loose := repository.git_objects.find(forge_rows.LOOSE, name)) is not None:
             path = f"objects/{name[:1].hex()}/{name[1:].hex()}".encode()
             yield path, _git_extents(repository, name, loose, 0, loose.size)
+    for oid in repository.lfs.oids():
+        if (large := repository.lfs.find(oid)) is not None:
+            digests = [one for part in range(large.parts) for one in repository.lfs.digests(large, part)]
+            yield Pointer(oid, large.size).path.encode(), _chunk_extents(digests, 0, large.size)
 
 
 def _git_extents(
@@ -203,9 +208,13 @@ def _git_extents(
     """Returns the extents of a file that consists of `size` of the stored bytes, from `start`."""
     if stored.inline is not None:
         return [_inline(stored.inline[start : start + size])]
+    return _chunk_extents(repository.git_objects.digests(name, stored), start, size)
+
+
+def _chunk_extents(digests: Sequence[bytes], start: int, size: int) -> list[Extent]:
     chunks = (
         Extent(number * CHUNK_BYTES_MAX - start, CHUNK_BYTES_MAX, None, 0, digest)
-        for number, digest in enumerate(repository.git_objects.digests(name, stored))
+        for number, digest in enumerate(digests)
     )
     return [
         slice_extent(chunk, max(chunk.offset, 0), min(chunk.offset + chunk.length, size))

@@ -33,6 +33,7 @@ POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as 
 LOGINS: Final = 4  # auth methods other than AppRole, and identities, which older releases would not enforce
 SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
 REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which older releases would misread
+LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free in a repair
 
 KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
 

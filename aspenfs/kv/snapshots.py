@@ -32,10 +32,12 @@ KEPT_AT: Final = b"v/q"
 DELETED: Final = b"v/d"
 
 # The rows that snapshots have. Not among them: secrets, topics, hooks, members; sessions, locks, quotas and
-# the trash of files/; and a repository's garbage collection and mirrors.
+# the trash of files/; and a repository's garbage collection, mirrors, and the uploads and locks of Git LFS.
 _KEYSPACES: Final = frozenset((keys.KEYS, b"d/"))
 _KINDS: Final = frozenset(
-    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbk"]
+    [b"f/%c" % kind for kind in b"idxe"]
+    + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbk"]
+    + [b"g/L", b"g/Q"]
 )
 _REFERENCES: Final = b"f/b"
 _DIGEST_BYTES: Final = 32
@@ -88,6 +90,8 @@ def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
         return (value[9:],)
     if kind == b"g/q":
         start = 8
+    elif kind == b"g/Q":
+        start = 0
     elif kind in (b"g/p", b"g/o") and value[:2] == b"\1\0":
         start = 40
     else:

@@ -186,13 +186,6 @@ def test_a_first_push_says_what_became_of_the_default_branch(server: Server, ann
     assert "default branch trunk does not exist" in server.git(work, "push", chosen, "main")
 
 
-def test_git_lfs_is_told_that_it_is_not_supported(server: Server, ann: str) -> None:
-    for path, body in (("objects/batch", b"{}"), ("locks/verify", b"{}"), ("locks", None)):
-        status, text = server.ask(f"{server.create()}.git/info/lfs/{path}", ann, body)
-        assert status == 501
-        assert "LFS is not supported" in json.loads(text)["message"]
-
-
 def test_pages_show_the_newest_tag_and_name_a_guessed_encoding(server: Server, ann: str, work: Path) -> None:
     name = server.create()
     (work / "README").write_bytes("\u041f\u0440\u0438\u0432\u0435\u0442\n".encode("cp1251"))

@@ -58,8 +58,9 @@ class RefcountedChunks:
                 del self.pinned[digest]
                 self.garbage.add((digest,))  # cheap to look at again, costly to forget
 
-    async def read(self, digest: bytes, offset: int, size: int) -> bytes:
-        """Reads part of a chunk, from another node or an object store if necessary.
+    async def read(self, digest: bytes, offset: int, size: int, ahead: Sequence[bytes] = ()) -> bytes:
+        """Reads part of a chunk, from another node or an object store if necessary. In that case it also
+        prefetches the chunks `ahead`.
 
         Raises Unavailable if none can supply it, and Corrupt if the only copy is damaged.
         """
@@ -69,7 +70,9 @@ class RefcountedChunks:
             except errors.Corrupt:
                 if not self.replicas.is_clustered and self.replicas.objects is None:
                     raise
-        return (await self.replicas.fetch(digest))[offset : offset + size]
+        return (await self.replicas.fetch(digest, [one for one in ahead if not self.local.has(one)]))[
+            offset : offset + size
+        ]
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]

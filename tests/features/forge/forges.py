@@ -31,7 +31,7 @@ class ChunksHere:
     def release(self, digests: Sequence[bytes]) -> None:
         pass
 
-    async def read(self, digest: bytes, offset: int, size: int) -> bytes:
+    async def read(self, digest: bytes, offset: int, size: int, ahead=()) -> bytes:
         return self.held[digest][offset : offset + size]
 
     async def txn(

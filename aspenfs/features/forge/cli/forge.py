@@ -219,6 +219,8 @@ def _space(found: Mapping[str, Any]) -> str:
     text = f"{format_size(found['bytes'])} in {found['packs']} pack{'s' * (found['packs'] != 1)}"
     if found["retired_bytes"]:
         text += f"; {format_size(found['retired_bytes'])} in replaced packs, freed within a day"
+    if found.get("lfs_objects"):
+        text += f"; {format_size(found['lfs_bytes'])} in Git LFS"
     return text
 
 
@@ -333,6 +335,8 @@ def gc(settings: GlobalOptions, name: str, keep_s: int | None, force: bool, as_j
         print_json(found)
         return
     lines = {"objects dropped": str(found["dropped"]), "size": _space(found)}
+    if found.get("lfs_dropped"):
+        lines["LFS objects dropped"] = str(found["lfs_dropped"])
     if keep_s is not None and keep_s < 3600 and not force:
         lines["spared"] = "objects of the last hour, for pushes under way; --force drops them too"
     print_lines(lines)

@@ -4,11 +4,10 @@ An import runs git as the caller, who can answer its prompts. A mirror is run by
 """
 
 import os
-import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 from urllib.parse import unquote
 
 import click
@@ -25,16 +24,8 @@ from aspenfs.features.forge.cli.forge import (
     print_lines,
     setting_options,
 )
+from aspenfs.features.forge.cli.lfs import copy_objects
 from aspenfs.features.forge.core import remotes
-
-# Set inside hooks, they would lead git to the caller's repository.
-_OF_A_REPOSITORY: Final = (
-    "GIT_DIR", "GIT_WORK_TREE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES",
-    "GIT_QUARANTINE_PATH", "GIT_NAMESPACE",
-)  # fmt: skip
-# In the output of `git cat-file --batch`. A pointer has three lines, and one more for each extension.
-_LFS_POINTER: Final = re.compile(rb" blob \d+\nversion https://(?:git-lfs|hawser)\.github\.com/spec/v1\r?\n")
-_LFS_POINTER_BYTES: Final = range(120, 512)
 
 
 @click.command("import")
@@ -45,8 +36,8 @@ _LFS_POINTER_BYTES: Final = range(120, 512)
 def import_(settings: GlobalOptions, /, source: str, name: str | None, **given: Any) -> None:
     """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
 
-    git fetches them as you, with your keys. If that fails, no repository is left. Other refs and the content
-    of Git LFS files are not copied; the command names them.
+    git fetches them as you, with your keys. If that fails, no repository is left. git-lfs copies the content
+    of Git LFS files. The command names what it leaves behind, such as other refs.
     """
     if os.path.exists(source):
         source = os.path.abspath(source)
@@ -71,29 +62,16 @@ def import_(settings: GlobalOptions, /, source: str, name: str | None, **given: 
         with suppress(Failure):  # the first failure is the one to report
             ask_patiently(settings, "delete", name=name)
         raise
-    for note in _left_behind(path, listed):
+    for note in (*_left_behind(listed), *copy_objects(path, source)):
         click.echo(f"not imported: {note}", err=True)
     click.echo(path)
 
 
-def _left_behind(path: str, listed: bytes) -> Iterator[str]:
+def _left_behind(listed: bytes) -> Iterator[str]:
     """Yields a note for each kind of content that the import did not copy, with advice on how to keep it."""
     if others := remotes.count_other_refs(listed):
         counts = ", ".join(f"{escape_bytes(pattern)} ({count})" for pattern, count in sorted(others.items()))
         yield f"the refs {counts}; `git push` can bring those that you need"
-    if pointers := _count_lfs_pointers(path):
-        yield (
-            f"the content of Git LFS files ({pointers} in all of the history), only their pointers; "
-            "keep the source, or run `git lfs fetch --all` in a clone of it"
-        )
-
-
-def _count_lfs_pointers(path: str) -> int:
-    form = "--batch-check=%(objecttype) %(objectsize) %(objectname)"
-    objects = _git(path, "--git-dir=.", "cat-file", "--batch-all-objects", "--unordered", form) or b""
-    blobs = re.finditer(rb"^blob (\d+) (\w+\n)", objects, re.MULTILINE)
-    small = b"".join(blob[2] for blob in blobs if int(blob[1]) in _LFS_POINTER_BYTES)
-    return len(_LFS_POINTER.findall(_git(path, "--git-dir=.", "cat-file", "--batch", stdin=small) or b""))
 
 
 def _fetch(path: str, source: str, public: str, theirs: remotes.RemoteRefs) -> None:
@@ -113,7 +91,9 @@ def _fetch(path: str, source: str, public: str, theirs: remotes.RemoteRefs) -> N
 
 def _git(directory: str, *arguments: str, stdin: bytes | None = None) -> bytes | None:
     """Runs git and returns its stdout, or None if it fails. Its stderr goes to the terminal."""
-    environment = {name: value for name, value in os.environ.items() if name not in _OF_A_REPOSITORY}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in remotes.REPOSITORY_VARIABLES
+    }
     try:
         done = subprocess.run(
             ["git", "-C", directory, *arguments],

@@ -9,6 +9,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.lfs.objects import UPLOAD_ID_BYTES, read_object
 from aspenfs.features.forge.core.names import check_ref, printable_ref
 from aspenfs.features.forge.core.policy import read_settings
 from aspenfs.features.forge.core.refs.packed import read_ref
@@ -67,7 +68,7 @@ class ForgeRowCheck:
                     yield from ((where, fault) for fault in self._repository(identity, settings.name))
             except _UNREADABLE as error:
                 yield where, (f"a row cannot be read: {error}", None)
-        for kind in (*rows.PLAIN, rows.PACK, rows.LOOSE):
+        for kind in (*rows.PLAIN, rows.PACK, rows.LOOSE, rows.LFS_OBJECT, rows.LFS_PART, rows.LFS_LOCK):
             for identity in sorted({key[: rows.ID_BYTES] for key, _ in self._below(kind)} - known.keys()):
                 yield (
                     f"repository {identity.hex()}",
@@ -92,6 +93,7 @@ class ForgeRowCheck:
                 read_ref(value)
             except errors.InvalidArgument as error:
                 yield f"{printable_ref(ref)}: {error}", None
+        yield from self._lfs(identity)
         wanted: set[bytes] = set()
         listed, last = Counter[int](), 0
         for item in (read_item(value) for _, value in self._below(rows.ITEM + identity)):
@@ -104,6 +106,16 @@ class ForgeRowCheck:
             mend = put(key, b"") if key in wanted else delete(key)
             yield f"an index is wrong about number {int.from_bytes(key[-4:])}", [mend]
         yield from self._counts(rows.COUNTS + identity, listed, last)
+
+    def _lfs(self, identity: bytes) -> Iterator[Fault]:
+        parts = Counter(key[:UPLOAD_ID_BYTES] for key, _ in self._below(rows.LFS_PART + identity))
+        for oid, value in self._below(rows.LFS_OBJECT + identity):
+            stored = read_object(value)
+            if parts.pop(stored.upload, 0) != stored.parts:
+                yield f"LFS object {oid.hex()} has lost a part", None
+        for upload in parts:
+            if self._get(key := rows.LFS_UPLOAD + identity + upload) is None:
+                yield "parts of an LFS upload belong to no object", [put(key, bytes(rows.TIME_BYTES))]
 
     def _counts(self, key: bytes, listed: Counter[int], last: int) -> Iterator[Fault]:
         counts = self._get(key)

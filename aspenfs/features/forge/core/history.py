@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitOutput, GitRunner
+from aspenfs.features.forge.core.lfs.pointers import PLAIN_POINTER_BYTES, Pointer, read_pointer
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, TAGS
 from aspenfs.features.forge.core.objects.lookup import GitObjectLocation, GitObjectReader, locate
 from aspenfs.features.forge.core.objects.pack_format import COMMIT, TAG, TREE, TYPE_NAMES
@@ -194,6 +195,25 @@ class GitHistory:
     async def open(self, identity: bytes) -> GitObjectReader:
         """Returns a reader for an object of any type. Read a large object one MiB at a time."""
         return await (await self._locate(identity)).open()
+
+    async def lfs_pointer(self, entry: GitTreeEntry) -> Pointer | None:
+        """Returns the pointer of Git LFS that a file is, or None."""
+        if not stat.S_ISREG(entry.mode):
+            return None
+        located = await self._locate(entry.id)
+        if (size := await located.size()) not in PLAIN_POINTER_BYTES:
+            return None
+        return read_pointer(await (await located.open()).read(0, size))
+
+    async def lfs_object(self, entry: GitTreeEntry) -> GitObjectReader | None:
+        """Returns a reader for the LFS object of a file, if it is a pointer and the repository holds that."""
+        objects = self._repository.lfs
+        pointer = await self.lfs_pointer(entry) if objects.oids(limit=1) else None
+        return objects.open(pointer) if pointer else None
+
+    async def open_file(self, entry: GitTreeEntry) -> GitObjectReader:
+        """Returns a reader for a file as a checkout has it: for a pointer, the content of its LFS object."""
+        return await self.lfs_object(entry) or await self.open(entry.id)
 
     async def commit(self, identity: bytes) -> Commit:
         key = self._repository.cache_key, identity

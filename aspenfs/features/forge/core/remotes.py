@@ -11,6 +11,11 @@ REFSPECS: Final = tuple(f"+{one.decode()}*:{one.decode()}*" for one in NAMESPACE
 PROTOCOLS: Final = ("file", "git", "http", "https", "ssh", "aspen")
 ADDRESS_CHARS_MAX: Final = 2_000
 SHALLOW: Final = "the source is a shallow clone: run `git fetch --unshallow` in it first"
+# Set inside hooks, they would lead git to the caller's repository.
+REPOSITORY_VARIABLES: Final = (
+    "GIT_DIR", "GIT_WORK_TREE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES",
+    "GIT_QUARANTINE_PATH", "GIT_NAMESPACE",
+)  # fmt: skip
 _CREDENTIALS: Final = re.compile(r"(?<=://)\S*@|\?\S+")
 _SSH: Final = re.compile(r"(ssh://)?(\w[\w.-]*@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+\])(?(1)(:\d+)?/|:(?!:|//))[^@]+")
 

@@ -288,7 +288,8 @@ class Forge:
             for key, _ in self.store.range(start, prefix_end(start), keys_only=True):
                 await repository.git_objects.remove(kind, key[len(start) :])
         await repository.git_objects.remove_parts_without_pack(2**63)
-        for kind in rows.PLAIN:
+        await repository.lfs.remove_all()
+        for kind in (rows.LFS_LOCK, *rows.PLAIN):
             start = kind + identity
             while found := self.store.range(start, prefix_end(start), limit=SWEPT_ROWS, keys_only=True):
                 await self.store.txn([], [delete_range(start, found[-1][0] + b"\0")])

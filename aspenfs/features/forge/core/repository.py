@@ -12,6 +12,7 @@ from sortedcontainers import SortedDict
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.lfs.objects import LfsObjects
 from aspenfs.features.forge.core.objects import gc_state
 from aspenfs.features.forge.core.objects.pack_format import GitObject, PackIndex, read_loose, read_packed
 from aspenfs.features.forge.core.objects.storage import ATTEMPTS, GitObjectStore, Guard, StoredBytes
@@ -87,12 +88,13 @@ class Repository:
         self.cache_key = identity, snapshot  # the revision of a snapshot, which has other objects
         self.refs = Refs(store, identity)
         self.git_objects = GitObjectStore(store, chunks, identity, exists(rows.SETTINGS + identity))
+        self.lfs = LfsObjects(store, chunks, identity)
         self.collection = gc_state.GcCoordinator(store, identity)
         self.packs: dict[bytes, StorageRecord] = {}
         start = PACK + identity
         for key, record in store.range(start, prefix_end(start)):
             self.packs[key[len(start) :]] = rows.read_storage_record(record.value)
-        self.objects_version = store.revision  # packs or loose objects have come or gone
+        self.objects_version = store.revision  # packs, loose or LFS objects have come or gone
         self._settings: tuple[int, RepositorySettings] | None = None
         self._indexes: OrderedDict[bytes, PackIndex] = OrderedDict()
 
@@ -111,10 +113,15 @@ class Repository:
         record = self.store.get(rows.SETTINGS + self.id)
         return compare_mod_revision(rows.SETTINGS + self.id, EQUAL, record.mod_revision if record else 0)
 
+    def still_exists(self) -> Compare:
+        """Returns a compare that fails once the repository is deleted. Raises Stale if it is already."""
+        self.settings.check_exists()
+        return self.same_settings()
+
     def apply(self, event: Event, revision: int) -> None:
         """Updates the cached refs and packs after a change of one of the repository's rows."""
         kind = event.key[: len(rows.REF)]
-        if kind in (PACK, LOOSE):
+        if kind in (PACK, LOOSE, rows.LFS_OBJECT):
             self.objects_version = revision
         if kind == rows.REF:
             self.refs.apply(event, revision)

@@ -20,6 +20,11 @@ LOOSE: Final = KEYSPACE + b"o"  # id, object id -> StorageRecord
 PART: Final = KEYSPACE + b"q"  # id, name of a pack or object, number -> time, digests
 COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
 MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
+# Git LFS: docs/dev/design/forge-lfs.md.
+LFS_OBJECT: Final = KEYSPACE + b"L"  # id, oid -> LfsObject
+LFS_PART: Final = KEYSPACE + b"Q"  # id, upload, number -> digests
+LFS_UPLOAD: Final = KEYSPACE + b"U"  # id, upload -> time, while its parts belong to no object
+LFS_LOCK: Final = KEYSPACE + b"K"  # id, hash of a path -> LfsLock
 # Issues and patches: docs/dev/design/forge-tracker.md.
 COUNTS: Final = KEYSPACE + b"t"  # id -> the last number given, and how many items each listing has
 ITEM: Final = KEYSPACE + b"i"  # id, number -> an issue or patch
@@ -100,6 +105,8 @@ def split_digests(value: bytes) -> tuple[bytes, ...]:
 def chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
     """Returns the digests of the chunks that a row of this keyspace refers to."""
     kind = key[:3]
+    if kind == LFS_PART:
+        return split_digests(record.value)
     if kind == PART:
         return split_digests(record.value[TIME_BYTES:])
     if kind in (PACK, LOOSE) and record.value[:1] == bytes([FORMAT]) and not record.value[1] & INLINE:

@@ -20,6 +20,7 @@ from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.rows import StorageRecord
 from aspenfs.features.forge.core.tracker.issue_store import read_item
+from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.pack_verification import DiskSource, links_of_loose, links_of_pack
 from aspenfs.features.forge.service.repack import (
     GROUP_MAX,
@@ -29,6 +30,7 @@ from aspenfs.features.forge.service.repack import (
     retire,
     store_new_pack,
 )
+from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.scratch import ScratchRepository, scratch_in
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import prefix_end
@@ -56,14 +58,21 @@ def is_collection_due(repository: Repository, now_ns: int) -> bool:
     return bool(
         any(entry.time_ns > since_ns for entry in next(reflog.pages(repository), ()))
         or repository.loose(b"", limit=1)
+        or repository.lfs.oids(limit=1)
         or any(not one.retired_ns and one.created_ns > since_ns for one in repository.packs.values())
     )
 
 
 async def remove_leftovers(repository: Repository, now_ns: int) -> None:
-    """Frees packs that were replaced a day ago, and the parts of interrupted pushes."""
+    """Frees packs that were replaced a day ago, and the parts of interrupted pushes and uploads."""
+    await repository.lfs.remove_uploads(now_ns - RETIRED_NS)
     await repository.git_objects.remove_retired(repository.packs, now_ns - RETIRED_NS)
     await repository.git_objects.remove_parts_without_pack(now_ns - RETIRED_NS)
+
+
+def time_to_keep_ns(repository: Repository, keep_s: int | None = None, *, force: bool = False) -> int:
+    keep_s = repository.settings.keep_unreachable_s if keep_s is None else keep_s
+    return max(keep_s * SECOND_NS, 0 if force else GRACE_NS)
 
 
 async def collect(
@@ -75,8 +84,7 @@ async def collect(
     pushes and a day for readers. Those may then fail, but no ref loses its objects. Raises Corrupt if git
     fails, Conflict if another gc or pushes interfere, and NoSpace.
     """
-    keep_s = repository.settings.keep_unreachable_s if keep_s is None else keep_s
-    keep_ns = max(keep_s * SECOND_NS, 0 if force else GRACE_NS)
+    keep_ns = time_to_keep_ns(repository, keep_s, force=force)
     turn = await repository.collection.begin(clock.time_ns())
     await remove_leftovers(repository, clock.time_ns())
     if not force:  # which may be meant to drop most of it from a disk that is nearly full
@@ -93,6 +101,17 @@ async def collect(
                 await repository.git_objects.remove_retired(repository.packs, None)
             log.info("collected repository=%s dropped=%d", repository.settings.name, dropped)
             return dropped
+
+
+async def collect_lfs(repository: Repository, copies: RepositoryCache, clock: Clock, keep_ns: int) -> int:
+    """Drops the LFS objects that no stored git object has named for `keep_ns`, and returns their number."""
+    if not repository.lfs.oids(limit=1):
+        return 0
+    now_ns = clock.time_ns()
+    await repository.store.barrier()
+    async with copies.of(repository) as path:
+        named = await lfs.find_pointers(path)
+    return await lfs.collect(repository, named, now_ns, keep_ns)
 
 
 class _Attempt:

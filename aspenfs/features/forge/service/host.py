@@ -14,8 +14,10 @@ from weakref import WeakValueDictionary
 import trio
 
 from aspenfs import errors
+from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.objects import loose
 from aspenfs.features.forge.core.repository import Repository, pack_name
+from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.fsck import check_objects
 from aspenfs.features.forge.service.pack_verification import (
     DescriptorSource,
@@ -27,6 +29,7 @@ from aspenfs.features.forge.service.pack_verification import (
 )
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.spool import FileSpool
+from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)
 
@@ -100,6 +103,9 @@ class GitHost:
             loose.verify(file, name.hex().encode())
         await self._check(repository, name, file, b"")
         await repository.add_loose(name, file, now_ns, partial(links_of_loose, file))
+
+    async def take_lfs(self, repository: Repository, pointer: Pointer, file: Any, clock: Clock) -> None:
+        await lfs.receive_file(repository, pointer, file, clock)
 
     async def _links(self, pack: DescriptorSource) -> Collection[bytes]:
         async with self._limit:

@@ -15,7 +15,13 @@ from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.garbage_collection import collect, is_collection_due, remove_leftovers
+from aspenfs.features.forge.service.garbage_collection import (
+    collect,
+    collect_lfs,
+    is_collection_due,
+    remove_leftovers,
+    time_to_keep_ns,
+)
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.repack import is_merge_due, merge
 
@@ -55,6 +61,7 @@ async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None
         return
     if is_collection_due(repository, now_ns):
         await collect(repository, host.directory, forge.clock)
+        await collect_lfs(repository, host.git, forge.clock, time_to_keep_ns(repository))
     elif is_merge_due(repository):
         turn = await repository.collection.begin(now_ns)
         await merge(repository, turn, host.directory, forge.clock)

@@ -16,6 +16,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core import remotes, rows
+from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -23,8 +24,10 @@ from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.rows import MIRROR
+from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.git_process import LONG_S, capture_git
 from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.lfs_mirror import LfsMirror
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import scratch_in
 from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
@@ -55,6 +58,7 @@ class Mirror:
     succeeded_ns: int = 0
     changed: int = 0  # refs, by the last success
     error: str = ""  # of the last try
+    has_copied_lfs: bool = False  # the objects of all earlier commits, so that only new ones need a search
 
 
 def find(repository: Repository) -> Mirror | None:
@@ -94,8 +98,11 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
         record = forge.store.get(key)
         if record is None or (mirror := _read(record.value)).node != forge.store.node_id:
             return
+        attempt = _Update(forge, host, repository, mirror)
         try:
-            changed = await _Update(forge, host, repository, mirror).run()
+            changed = await attempt.run()
+            if attempt.not_copied:
+                raise errors.NotFound(f"the refs are mirrored, but not {attempt.not_copied}")
             mirror = replace(mirror, succeeded_ns=forge.clock.time_ns(), changed=changed, error="")
         except errors.AspenError as error:
             cause = " ".join(remotes.without_credentials(str(error)).split())[:ERROR_CHARS_MAX]
@@ -103,7 +110,9 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
             if cause != mirror.error:
                 log.warning("mirror failed repository=%s: %s", repository.settings.name, cause)
             mirror = replace(mirror, error=cause)
-        result = msgpack.packb(asdict(replace(mirror, tried_ns=forge.clock.time_ns())))
+        result = msgpack.packb(
+            asdict(replace(mirror, tried_ns=forge.clock.time_ns(), has_copied_lfs=attempt.has_copied_lfs))
+        )
         await forge.store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [put(key, result)])
 
 
@@ -111,6 +120,8 @@ class _Update:
     def __init__(self, forge: Forge, host: GitHost, repository: Repository, mirror: Mirror) -> None:
         self._forge, self._host, self._repository, self._mirror = forge, host, repository, mirror
         self._transfer = ("--quiet", "--prune" if mirror.prune else "--no-prune", "--", mirror.address)
+        self._lfs = LfsMirror(repository, mirror.address, host.directory, _git)
+        self.has_copied_lfs, self.not_copied = mirror.has_copied_lfs, ""
 
     async def run(self) -> int:
         """Fetches or pushes once, and returns the number of refs that changed."""
@@ -124,11 +135,12 @@ class _Update:
         }
         if mirror.push:
             changes = self._differences(theirs.refs, ours)
-            if changes:
+            if changes or not mirror.has_copied_lfs:
                 async with self._host.git.of(repository) as path:
-                    await _git(path, "push", *self._transfer, *remotes.REFSPECS)
+                    await self._push(path, ours, theirs.refs)
             return len(changes)
-        changes = self._differences(ours, await self._fetch()) if self._differences(ours, theirs.refs) else []
+        is_due = self._differences(ours, theirs.refs) or not mirror.has_copied_lfs
+        changes = self._differences(ours, await self._fetch(ours)) if is_due else []
         refusals, former_head = [], repository.refs.get(b"HEAD")
         for start in range(0, len(changes), _BATCH):
             refusals += await self._change(changes[start : start + _BATCH])
@@ -151,7 +163,28 @@ class _Update:
         other = [name for name, value in source.items() if target.get(name) != value]
         return [RefChange(name, target.get(name), source.get(name)) for name in gone + other]
 
-    async def _fetch(self) -> dict[bytes, bytes]:
+    async def _new_pointers(
+        self, path: Path, source: dict[bytes, bytes], target: dict[bytes, bytes]
+    ) -> set[Pointer]:
+        """Returns the LFS pointers in the history of the refs `source` whose objects the target may lack."""
+        known = target.values() if self._mirror.has_copied_lfs else ()
+        others = (b"^" + value for value in known if not value.startswith(SYMBOLIC))
+        return await lfs.find_pointers(path, [*source.values(), *others])
+
+    async def _push(self, path: Path, ours: dict[bytes, bytes], theirs: dict[bytes, bytes]) -> None:
+        """Pushes the LFS objects, which some servers demand first, and then the refs in any case."""
+        self.has_copied_lfs = False
+        try:
+            self.not_copied = await self._lfs.push(
+                await self._new_pointers(path, (await _list(path, ".")).refs, theirs)
+            )
+            self.has_copied_lfs = True
+        except (errors.Unavailable, errors.NoSpace) as error:
+            self.not_copied = f"the content of Git LFS files: {error}"
+        if self._differences(theirs, ours):
+            await _git(path, "push", *self._transfer, *remotes.REFSPECS)
+
+    async def _fetch(self, ours: dict[bytes, bytes]) -> dict[bytes, bytes]:
         """Fetches and stores the remote's new objects. Returns the refs that the repository should have."""
         copied_ns = self._forge.clock.time_ns()
         async with self._host.git.of(self._repository) as path:
@@ -162,7 +195,11 @@ class _Update:
                 raise errors.NotSupported(remotes.SHALLOW)
             for pack in set((path / "objects/pack").glob("*.pack")) - known:
                 await self._host.take_pack(self._repository, pack, copied_ns)
-            return (await _list(path, ".")).refs
+            wanted, self.has_copied_lfs = (await _list(path, ".")).refs, False
+            named = await self._new_pointers(path, wanted, ours)
+        self.not_copied = await self._lfs.fetch(named, self._forge.clock)
+        self.has_copied_lfs = not self.not_copied
+        return wanted
 
     async def _change(self, changes: list[RefChange]) -> list[str]:
         """Applies ref changes, and returns the reason for each refused one. One refusal does not block the

@@ -13,9 +13,9 @@ from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core import remotes
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.service import mirrors
+from aspenfs.features.forge.service import lfs, mirrors
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.garbage_collection import collect
+from aspenfs.features.forge.service.garbage_collection import collect, collect_lfs, time_to_keep_ns
 from aspenfs.features.forge.service.repository_cache import run_git
 from aspenfs.features.secrets.core.fields import duration_s
 
@@ -51,7 +51,15 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
         return listed
 
     async def show(call: Call) -> Mapping[str, Any]:
-        return describe_repository(service, await found(call))
+        return await with_lfs(await found(call))
+
+    async def with_lfs(repository: Repository) -> Mapping[str, Any]:
+        sizes = [stored.size async for _, stored in repository.lfs.walk()]
+        return {
+            **describe_repository(service, repository),
+            "lfs_objects": len(sizes),
+            "lfs_bytes": sum(sizes),
+        }
 
     async def change(call: Call) -> Mapping[str, Any]:
         repository = await found(call)
@@ -74,12 +82,13 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
         if not repository.settings.may_administer(who(call.uid)):
             raise errors.NotPermitted(f"{call.params['name']}: not an admin")
         keep_s = duration_s(call.params, "keep_s", repository.settings.keep_unreachable_s)
+        force = bool(call.params.get("force"))
         async with service.host.packing:
-            dropped = await collect(
-                repository, copies.directory, forge.clock, keep_s, force=bool(call.params.get("force"))
-            )
+            dropped = await collect(repository, copies.directory, forge.clock, keep_s, force=force)
+            keep_ns = time_to_keep_ns(repository, keep_s, force=force)
+            lfs_dropped = await collect_lfs(repository, copies, forge.clock, keep_ns)
         await forge.store.committed(forge.store.revision)
-        return {**describe_repository(service, repository), "dropped": dropped}
+        return {**await with_lfs(repository), "dropped": dropped, "lfs_dropped": lfs_dropped}
 
     async def mirror(call: Call) -> Mapping[str, Any]:
         repository = await _set_mirror(service, call)
@@ -92,7 +101,11 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
         strict = ["--strict"] * (repository.settings.fsck == "strict")
         async with service.host.packing, copies.of(repository, cached=False) as path:
             code, said = await run_git(path, "fsck", "--full", "--no-dangling", "--no-progress", *strict)
-        return {"clean": not code, "said": said[:FSCK_CHARS_MAX]}
+            damaged, missing = ([], []) if code else await lfs.check(repository, path)
+        return {
+            "clean": not code and not damaged,
+            "said": "".join((said, *damaged, *missing))[:FSCK_CHARS_MAX],
+        }
 
     handlers = {
         "gc": gc,

@@ -18,6 +18,7 @@ from aspenfs.features.forge.tree.bare.files import (
     BareNode,
     FixedContentFile,
     GitDirectory,
+    LfsObjectFile,
     QuarantineDirectory,
     StoredObjectFile,
     UpdateHookFile,
@@ -61,7 +62,7 @@ def _describe_bare(node: BareNode) -> tuple[Any, ...]:
             return "name", b"packed-refs"
         case GitDirectory():
             return "git", node.name
-        case QuarantineDirectory():
+        case QuarantineDirectory() | LfsObjectFile():
             return "name", node.path
         case BareDirectory():
             return "directory", node.path

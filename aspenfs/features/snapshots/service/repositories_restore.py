@@ -17,6 +17,7 @@ from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import ScratchRepository
@@ -248,6 +249,11 @@ class RepositoriesRestore:
                 packs.extend(await both.pack("--revs", stdin=tips))
 
             await while_room_lasts(path, pack)
+            if old.lfs.oids(limit=1):  # before their pointers, so that an interrupted restore brings them too
+                for pointer in await lfs.find_pointers(path, tips.split()):
+                    if (content := old.lfs.open(pointer)) and not await live.lfs.rely_on(pointer.oid):
+                        await lfs.receive(live, pointer, lfs.in_order(content.read), self._forge.clock)
+                        self._report.bytes += pointer.size
             for made in packs:
                 await host.take_pack(live, made, began_ns)
                 self._report.bytes += made.stat().st_size

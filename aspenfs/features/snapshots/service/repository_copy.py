@@ -9,6 +9,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.lfs.objects import read_object
 from aspenfs.features.forge.core.policy import RepositorySettings, pack_settings
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -39,6 +40,13 @@ class RepositoryCopy:
                         await self._copy(rows.PART, rest)
                     await self._add(kind, rest, row)
                     job.report.bytes += stored.size
+        async for oid, row in rows_below(job.old, rows.LFS_OBJECT + old_id, job.report, _PAGE_ROWS):
+            large = read_object(row.value)._replace(unneeded_ns=0)
+            await self._add(
+                rows.LFS_OBJECT, oid, row._replace(value=large.pack())
+            )  # a sweep finds parts by it
+            await self._copy(rows.LFS_PART, large.upload)
+            job.report.bytes += large.size
         for kind in (rows.CHANGES, *rows.PLAIN):
             if kind not in (rows.EVENT, rows.COMMENT):
                 await self._copy(kind)

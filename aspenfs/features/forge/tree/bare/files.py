@@ -4,6 +4,7 @@
     HEAD, packed-refs, refs/    the current refs; all are in packed-refs, and each can be read below refs/,
                                 which lists only symbolic refs
     objects/                    packs and loose objects
+    lfs/objects/                objects of Git LFS; every directory exists, but an empty one is not listed
     config, description, …      generated from the settings
     locks, temporary files      local to this host (`local_files.py`)
 
@@ -17,12 +18,15 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.lfs.objects import LfsObject, LfsReader
 from aspenfs.features.forge.core.objects.storage import StoredBytes
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
     FAN_OUT,
     LASTING_DIRECTORIES,
+    LFS_DIRECTORY,
+    LFS_FILE,
     LOOSE_FILE,
     NEVER,
     PACK_FILE,
@@ -117,6 +121,20 @@ class StoredObjectFile(BareNode):
         return OpenRangeFile(self._content.read, self._start, self._size)
 
 
+class LfsObjectFile(BareNode):
+    """A stored LFS object as a read-only file."""
+
+    def __init__(self, area: MountedRepository, path: bytes, stored: LfsObject) -> None:
+        self.area, self.key, self.path, self._stored = area, (area.id, path, stored.upload), path, stored
+
+    def attr(self, ino: int) -> Attr:
+        return file_attr(ino, self._stored.size, self._stored.created_ns)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        _check_reads(flags)
+        return OpenRangeFile(LfsReader(self.area.repository.lfs, self._stored).read, 0, self._stored.size)
+
+
 class UpdateHookFile(BareNode):
     """The unlisted file hooks/verdict, which git's `update` hook queries during a push."""
 
@@ -197,8 +215,10 @@ class BareDirectory(BareNode):
             await area.fresh()
             area.note_refs()
             return await self._packed(caller) if path == b"packed-refs" else self._ref(path)
-        if path in LASTING_DIRECTORIES:
+        if path in LASTING_DIRECTORIES or LFS_DIRECTORY.fullmatch(path):
             return BareDirectory(area, path)
+        if matched := LFS_FILE.fullmatch(path):
+            return await self._lfs_object(path, matched[3].decode(), caller)
         if path == VERDICT:
             return UpdateHookFile(area)
         if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
@@ -220,6 +240,25 @@ class BareDirectory(BareNode):
         is_locker = lock is not None and caller is not None and caller.pid and lock.pid == caller.pid
         found = (lock.packed if lock and is_locker else None) or await packed_refs(self.area.repository)
         return FixedContentFile(self.area, (b"packed-refs", found.digest), found.content)
+
+    async def _lfs_object(self, path: bytes, oid: str, caller: Caller | None) -> ForgeNode:
+        """Returns the node of an LFS object. A pusher's git-lfs that finds it will not upload it again."""
+        area, objects = self.area, self.area.repository.lfs
+        if caller is not None:
+            await area.fresh()
+        may_push = caller and area.repository.settings.may_push(area.who(UserIds(caller.uid, caller.gid)))
+        stored = await objects.rely_on(oid) if may_push else objects.find(oid)
+        if stored is None:
+            raise errors.NotFound(path)
+        return LfsObjectFile(area, path, stored)
+
+    def _lfs_names(self) -> list[bytes]:
+        objects, start = self.area.repository.lfs, b"".join(self.path.split(b"/")[2:]).decode()
+        if self.path in (b"lfs", b"lfs/tmp"):
+            return [b"objects", b"tmp"] if self.path == b"lfs" else []
+        if len(start) == 4:
+            return [oid.encode() for oid in objects.oids(start)]
+        return [b"%02x" % byte for byte in range(256) if objects.oids(f"{start}{byte:02x}", limit=1)]
 
     def _ref(self, path: bytes) -> ForgeNode:
         area = self.area
@@ -259,7 +298,9 @@ class BareDirectory(BareNode):
         found.update(made[len(below) :] for made in self.area.local.made if _is_in(made, path))
         found.update(known[len(below) :] for known in LASTING_DIRECTORIES if known and _is_in(known, path))
         if not path:
-            found.update(TOP)
+            found.update(TOP, [b"lfs"] if repository.lfs.oids(limit=1) else [])
+        elif LFS_DIRECTORY.fullmatch(path):
+            found.update(self._lfs_names())
         elif path.startswith(b"refs"):
             symbolic = [ref for ref in repository.refs.symbolic if ref.startswith(below)]
             found.update(ref[len(below) :].partition(b"/")[0] for ref in symbolic)
@@ -280,7 +321,7 @@ class BareDirectory(BareNode):
 
     def version_of_names(self) -> int | None:
         area = self.area
-        if self.path == b"objects" or FAN_OUT.fullmatch(self.path):
+        if self.path == b"objects" or FAN_OUT.fullmatch(self.path) or LFS_DIRECTORY.fullmatch(self.path):
             return None  # they change without the kernel
         repository = area.repository
         shared = repository.refs.version if self.path.startswith(b"refs") else repository.objects_version

@@ -62,3 +62,7 @@ LASTING_DIRECTORIES: Final = frozenset(
     (b"", b"refs", b"refs/heads", b"refs/tags", b"objects", b"objects/info", b"info", b"hooks")
 )
 TOP: Final = (b"HEAD", b"config", b"description", b"hooks", b"info", b"objects", b"packed-refs", b"refs")
+# Git LFS by path. git-lfs writes an object into lfs/tmp, under its oid and some digits, and then renames it.
+LFS_DIRECTORY: Final = re.compile(rb"lfs(?:/tmp|/objects(?:/[0-9a-f]{2}){0,2})?")
+LFS_FILE: Final = re.compile(rb"lfs/objects/([0-9a-f]{2})/([0-9a-f]{2})/(\1\2[0-9a-f]{60})")
+LFS_TEMPORARY: Final = re.compile(rb"lfs/tmp/([0-9a-f]{64})[^/]*")

@@ -18,9 +18,11 @@ from typing import Any, Final, Protocol
 
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitRunner
+from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.layout import QUARANTINE
+from aspenfs.seams import Clock
 from aspenfs.vfs.tree import OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
@@ -69,6 +71,9 @@ class ForgeHost(Protocol):
     async def take_loose(self, repository: Repository, name: bytes, file: Spool, now_ns: int) -> None:
         """Verifies and stores a loose object. Raises Corrupt if it is invalid."""
 
+    async def take_lfs(self, repository: Repository, pointer: Pointer, file: Spool, clock: Clock) -> None:
+        """Verifies and stores an LFS object. Raises InvalidArgument if `file` is not its content."""
+
 
 class LocalFile:
     """A host-local lock or temporary file. For a ref lock, `base` is the ref's value when it was locked."""
@@ -85,6 +90,7 @@ class LocalFile:
         self.packed: PackedRefs | None = None  # of packed-refs.lock: all refs at that moment
         self.wait_for_index: Callable[[], Awaitable[bytes]] | None = None  # of a pack: waits for its index
         self.is_sealed = False  # its bytes are being verified, or have been
+        self.lfs_object: Pointer | None = None  # what it was stored as when it was closed
         self.is_synced = False  # by fsync(2): what it becomes must be on disk, too
         self.is_lost = False  # its content was in the previous daemon
         self.record: Callable[[], None] | None = None  # of a ref lock: updates its record in the ledger

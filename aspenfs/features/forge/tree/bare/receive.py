@@ -11,11 +11,12 @@ import logging
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref
@@ -26,6 +27,8 @@ from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
     FAN_OUT,
     LASTING_DIRECTORIES,
+    LFS_FILE,
+    LFS_TEMPORARY,
     LOOSE_FILE,
     PACK_FILE,
     QUARANTINE,
@@ -52,6 +55,7 @@ _HOST_LOCAL: Final = re.compile(
     rb"|objects/tmp_obj[^/]+|info/refs_[^/]+|objects/info/(packs|commit-graphs?)_[^/]+"
     rb"|objects/pack/(pack_git2_[^/]+|tmp[^/]+\.pack)|objects/tmp_pack_[^/]+"  # libgit2, dulwich
     rb"|objects/(incoming_[^/]+\.(pack|idx)|noz[^/]+\.tmp)"  # JGit
+    rb"|lfs/tmp/[^/]+"  # git-lfs
 )
 # Files that readers can derive from the objects. They are discarded: a wrong one would mislead other clients.
 _DERIVED: Final = re.compile(
@@ -128,7 +132,11 @@ class GitWriteHandler:
 
         Git writes and closes all files of a transaction before it renames the first one, and reports all refs
         as rejected if any step fails. So a refusal has to come at close(2). The first ref that git writes is
-        also the first that it renames, and needs no check."""
+        also the first that it renames, and needs no check.
+
+        An LFS object is stored at close(2), because its rename would hold a lock of the whole mount."""
+        if matched := LFS_TEMPORARY.fullmatch(path):
+            return partial(self._take_closed_lfs, path, file, matched[1])
         if path != b"packed-refs.new" and not _is_ref_lock(path):
             return None
         has_others = any(_is_ref_lock(other) and one.size for other, one in self.local.files_of(self._pid))
@@ -262,6 +270,9 @@ class GitWriteHandler:
                     finally:
                         self.local.drop(index_path)
             return False
+        if matched := LFS_FILE.fullmatch(new_path):
+            await self._take_lfs(file, matched[3])
+            return True
         matched = LOOSE_FILE.fullmatch(new_path)
         if matched is not None:
             await self._take_object(file, matched[1] + matched[2])
@@ -324,6 +335,17 @@ class GitWriteHandler:
         await area.host.take_loose(
             area.repository, bytes.fromhex(name.decode()), file.spool, area.forge.clock.time_ns()
         )
+
+    async def _take_closed_lfs(self, path: bytes, file: LocalFile, oid: bytes) -> None:
+        # It may be unfinished: each close of a duplicated descriptor comes here. The rename checks it again.
+        with self._logging_refusal(path), suppress(errors.InvalidArgument):
+            await self._take_lfs(file, oid)
+
+    async def _take_lfs(self, file: LocalFile, oid: bytes) -> None:
+        area, pointer = self.area, Pointer(oid.decode(), file.size)
+        if file.lfs_object != pointer or area.repository.lfs.open(pointer) is None:
+            await area.host.take_lfs(area.repository, pointer, file.spool, area.forge.clock)
+            file.lfs_object, file.is_sealed, file.is_synced = pointer, True, True
 
     async def _take_index(self, file: LocalFile, new_path: bytes, name: bytes) -> bool:
         """Stores a pack when its index gets its final name. Returns False if the index has to stay on this

@@ -9,6 +9,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitOutput
 from aspenfs.features.forge.core.history import OUTPUT_BYTES_MAX, Commit, GitTreeEntry, header
+from aspenfs.features.forge.core.lfs.pointers import PLAIN_POINTER_BYTES, Pointer
 from aspenfs.features.forge.core.objects.lookup import GitObjectReader
 from aspenfs.features.forge.tree.browse.base import (
     IMMUTABLE,
@@ -127,9 +128,14 @@ class CommitTreeDirectory(ImmutableDirectory):
             target = await (await history.open(entry.id)).read(0, size)
             if b"\0" not in target:
                 return BrowseSymlink(self.view, key, target, self.time_ns, IMMUTABLE)
-        return GitBlobFile(
-            self.view, key, entry.id, size, self.time_ns, 0o555 if entry.mode & 0o100 else 0o444
-        )
+        mode = 0o555 if entry.mode & 0o100 else 0o444
+        pointer = await history.lfs_pointer(entry) if size in PLAIN_POINTER_BYTES else None
+        if pointer and self.view.area.repository.lfs.open(pointer):
+            return LfsContentFile(self.view, (*key, "lfs"), pointer, self.time_ns, mode)
+        file = GitBlobFile(self.view, key, entry.id, size, self.time_ns, mode)
+        if pointer:  # its object may yet arrive
+            file.kept = ForgeNode.kept
+        return file
 
     async def names(self) -> Sequence[bytes]:
         if self._names is None:  # it is called for each page of a listing
@@ -186,3 +192,23 @@ class GitBlobFile(BrowseNode):
             return await opened.read(offset, size)
 
         return OpenRangeFile(read, 0, self._size)
+
+
+class LfsContentFile(BrowseNode):
+    """The content of an LFS object, in the place of its pointer."""
+
+    kept = IMMUTABLE
+
+    def __init__(self, view: BrowseContext, key: Hashable, pointer: Pointer, time_ns: int, mode: int) -> None:
+        super().__init__(view, key, time_ns)
+        self._pointer, self.mode = pointer, stat.S_IFREG | mode
+
+    @property
+    def size(self) -> int:
+        return self._pointer.size
+
+    async def reader(self, caller: Caller) -> OpenFile:
+        content = self.view.area.repository.lfs.open(self._pointer)
+        if content is None:
+            raise errors.Stale("the LFS object is gone")
+        return OpenRangeFile(content.read, 0, content.size)

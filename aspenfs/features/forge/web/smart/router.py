@@ -11,7 +11,7 @@ from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
-from aspenfs.features.forge.web.smart import checks, receive_pack, upload_pack
+from aspenfs.features.forge.web.smart import checks, lfs, receive_pack, upload_pack
 from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
 from aspenfs.features.secrets.web.envelope import status_of
 from aspenfs.web.worker import Receive, Scope, Send
@@ -20,7 +20,6 @@ Handler = Callable[[HttpExchange, authentication.Visitor, Repository], Awaitable
 
 _BASE: Final = "/forge/{name:path}"  # with ".git" or without
 _CHALLENGE: Final = (b"www-authenticate", b'Basic realm="aspenfs: a token is the password"')
-_NO_LFS: Final = "Git LFS is not supported by this server: set lfs.url to another store of large files"
 # Where it differs from Vault's API. Git forgets a stored password after a 401, so only a bad token gets one.
 _STATUS: Final = (
     (errors.AccessDenied, 401),
@@ -52,7 +51,7 @@ def routes(service: ForgeService) -> list[BaseRoute]:
             _Route(f"{_BASE}/{name}", _Endpoint(service, server.answer), methods=["POST"])
             for name, server in servers.items()
         ),
-        _Route(_BASE + ".git/info/lfs/{rest:path}", _NoLfs()),
+        _Route(_BASE + ".git/info/lfs/{rest:path}", _Endpoint(service, lfs.answer)),
         _Route(_BASE + ".git/checks/{commit}", _Endpoint(service, checks.answer), methods=["GET", "POST"]),
     ]
 
@@ -64,16 +63,6 @@ class _Route(Route):
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
         return (Match.NONE, {}) if "/-/" in scope["path"] else super().matches(scope)
-
-
-class _NoLfs:
-    """Refuses every Git LFS request with a message that git-lfs prints. The response names no repository."""
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        exchange = HttpExchange(scope, receive, send)
-        await exchange.drop_rest()
-        await exchange.begin("application/vnd.git-lfs+json", 501)
-        await exchange.end(json.dumps({"message": _NO_LFS}).encode())
 
 
 class _Endpoint:
@@ -98,7 +87,8 @@ class _Endpoint:
                 return  # an answer without its end closes the connection
             status = next((status for kind, status in _STATUS if isinstance(error, kind)), status_of(error))
             await exchange.drop_rest()
-            await exchange.begin(
-                "text/plain; charset=utf-8", status, *([_CHALLENGE] if status == 401 else [])
-            )
-            await exchange.end(f"{reason(error)}\n".encode())
+            kind, text = "text/plain; charset=utf-8", reason(error)
+            if self._handler is lfs.answer:  # git-lfs prints only such a message
+                kind, text = lfs.MEDIA_TYPE, json.dumps({"message": text})
+            await exchange.begin(kind, status, *([_CHALLENGE] if status == 401 else []))
+            await exchange.end(f"{text}\n".encode())

@@ -1,0 +1,79 @@
+"""Copies the LFS objects of an import with the caller's git-lfs, into lfs/ of the repository in the mount."""
+
+import errno
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from aspenfs.console.output import Failure
+from aspenfs.features.forge.core.lfs import copying, pointers
+from aspenfs.features.forge.core.lfs.pointers import Pointer
+from aspenfs.features.forge.core.remotes import REPOSITORY_VARIABLES
+
+
+def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) -> list[str]:
+    """Copies from `source` the objects that the bare repository at `path` has pointers to and lacks.
+
+    Returns a note if some are still missing. `environment` has more variables for git.
+    """
+    variables = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
+    variables |= environment
+
+    def git(directory: str, *arguments: str, stdin: bytes = b"") -> bytes:
+        command = ["git", "-C", directory, *arguments]
+        done = subprocess.run(command, env=variables, input=stdin, stdout=subprocess.PIPE, check=False)
+        if done.returncode:
+            raise Failure("git could not list the files of Git LFS", advice="run `aspen forge fsck`")
+        return done.stdout
+
+    def lacking(wanted: Sequence[Pointer]) -> list[Pointer]:
+        return [one for one in wanted if not _is_object(Path(path), one)]
+
+    cat = path, "--git-dir=.", "cat-file"
+    blobs = pointers.candidates(git(*cat, *pointers.LIST_BLOBS, "--batch-all-objects", "--unordered"))
+    wanted = lacking(sorted(set(pointers.pointers_in(git(*cat, "--batch", stdin=b"".join(blobs))))))
+    cause = "the source did not supply them"
+    try:
+        if wanted and subprocess.run(["git", "lfs", "version"], capture_output=True, check=False).returncode:
+            raise OSError(0, copying.NO_PROGRAM)
+        for group in copying.groups(wanted):
+            with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
+                git(scratch, "init", "--quiet", "--bare", "--template=")
+                git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
+                fetch = ["git", "--git-dir", scratch, *copying.options(source), *copying.FETCH]
+                shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway
+                subprocess.run(fetch, cwd=scratch, env=variables, stdout=shown, check=False)
+                for pointer in group:
+                    if _is_object(Path(scratch), pointer):
+                        _store(Path(scratch), Path(path), pointer)
+    except OSError as error:
+        cause = (
+            f"{error.strerror} (the log that `aspen status` names may say more)"
+            if error.errno
+            else error.args[1]
+        )
+    if not (missing := lacking(wanted)):
+        return []
+    advice = "keep the source; `git lfs push --all` from a clone that has them adds them"
+    return [f"{copying.describe_missing(missing, cause)}; {advice}"]
+
+
+def _is_object(repository: Path, pointer: Pointer) -> bool:
+    with suppress(FileNotFoundError):
+        return (repository / pointer.path).stat().st_size == pointer.size
+    return False
+
+
+def _store(scratch: Path, repository: Path, pointer: Pointer) -> None:
+    temporary = repository / f"lfs/tmp/{pointer.oid}{os.getpid()}"
+    try:
+        shutil.copyfile(scratch / pointer.path, temporary)
+        temporary.rename(repository / pointer.path)
+    except OSError as error:
+        temporary.unlink(missing_ok=True)
+        if error.errno != errno.EINVAL:  # a damaged object in a source that is a path stops no other
+            raise

@@ -1,0 +1,174 @@
+"""Receives and verifies LFS objects, finds the pointers of a repository, and collects and checks objects."""
+
+import hashlib
+import os
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core.lfs import pointers
+from aspenfs.features.forge.core.lfs.objects import UPLOAD_ID_BYTES, LfsReader, LfsUpload
+from aspenfs.features.forge.core.lfs.pointers import Pointer
+from aspenfs.features.forge.core.ports import ByteSource
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.git_process import capture_git
+from aspenfs.kv import levels
+from aspenfs.limits import CHUNK_BYTES_MAX, GIB, KIB
+from aspenfs.seams import Clock
+
+_INLINE_BYTES: Final = 64 * KIB  # hashing that much takes less time than a thread's turn
+_BLOBS: Final = 10_000  # that one git prints: at most 10 MiB
+_TIDY_S: Final = 10  # to remove the parts of a failed upload; the maintenance removes the rest
+_SLICE_BYTES: Final = 256 * KIB  # of a listing: a regular expression holds the interpreter's lock
+
+Read = Callable[[int], Awaitable[bytes]]  # returns that many of the next bytes, or fewer at the end
+
+
+async def receive(repository: Repository, pointer: Pointer, read: Read, clock: Clock) -> None:
+    """Stores an object from a stream, with a few chunks in memory. The caller has checked the rights.
+
+    Raises InvalidArgument if the bytes are not those that `pointer` names, and NoSpace, Stale or
+    UpgradeNeeded.
+    """
+    await repository.store.require_level(levels.LFS)
+    identity = os.urandom(UPLOAD_ID_BYTES)
+    upload = LfsUpload(repository.lfs, identity, repository.still_exists)
+    try:
+        await _verify(pointer, read, lambda data: upload.add(data, clock.time_ns()))
+        await upload.publish(pointer, clock.time_ns())
+    finally:
+        upload.release()
+        with trio.move_on_after(_TIDY_S, shield=True), suppress(errors.AspenError):
+            await repository.lfs.remove_upload(identity)
+
+
+async def receive_file(repository: Repository, pointer: Pointer, file: ByteSource, clock: Clock) -> None:
+    """Stores an object from a file of this host, like `receive`."""
+
+    async def read_at(offset: int, size: int) -> bytes:
+        return file.read(offset, size)
+
+    await receive(repository, pointer, in_order(read_at), clock)
+
+
+def in_order(read_at: Callable[[int, int], Awaitable[bytes]]) -> Read:
+    """Returns a stream of the bytes that `read_at(offset, size)` gives."""
+    offset = 0
+
+    async def read(size: int) -> bytes:
+        nonlocal offset
+        await trio.lowlevel.checkpoint()
+        data = await read_at(offset, size)
+        offset += len(data)
+        return data
+
+    return read
+
+
+async def _verify(
+    pointer: Pointer, read: Read, take: Callable[[bytes], Awaitable[None]] | None = None
+) -> None:
+    """Passes a stream to `take` in chunks, while a thread hashes them. Raises InvalidArgument unless it is
+    the object of `pointer`.
+    """
+    digest, size = hashlib.sha256(), 0
+    queue, queued = trio.open_memory_channel[bytes](1)
+
+    async def hash_all() -> None:
+        async for data in queued:
+            if len(data) > _INLINE_BYTES:
+                await trio.to_thread.run_sync(digest.update, data)
+            else:
+                digest.update(data)
+
+    try:
+        async with trio.open_nursery() as nursery, queue:
+            nursery.start_soon(hash_all)
+            while data := await read(CHUNK_BYTES_MAX):
+                if (size := size + len(data)) > pointer.size:
+                    break
+                await queue.send(data)
+                if take is not None:
+                    await take(data)
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+    if size != pointer.size:
+        raise errors.InvalidArgument(f"the content of LFS object {pointer.oid} has not {pointer.size} bytes")
+    if digest.hexdigest() != pointer.oid:
+        raise errors.InvalidArgument(f"the content of LFS object {pointer.oid} has another SHA-256")
+
+
+async def find_pointers(path: Path, revisions: Iterable[bytes] | None = None) -> set[Pointer]:
+    """Returns the pointers among all objects of a copy, or among those that `git rev-list` finds for
+    `revisions`. Raises Unavailable if git fails.
+    """
+    if revisions is None:
+        listing = await _git(path, "cat-file", *pointers.LIST_BLOBS, "--batch-all-objects", "--unordered")
+    else:
+        walk = ("rev-list", "--objects", "--no-object-names", "--ignore-missing", "--stdin")
+        names = await _git(path, *walk, stdin=b"".join(one + b"\n" for one in revisions))
+        listing = await _git(path, "cat-file", *pointers.LIST_BLOBS, stdin=names)
+    blobs, found, start = list[bytes](), set[Pointer](), 0
+    while start < len(listing):
+        end = listing.find(b"\n", start + _SLICE_BYTES) + 1 or len(listing)
+        blobs += pointers.candidates(listing[start:end])
+        start = end
+        await trio.lowlevel.checkpoint()
+    for at in range(0, len(blobs), _BLOBS):
+        batch = await _git(path, "cat-file", "--batch", "--buffer", stdin=b"".join(blobs[at : at + _BLOBS]))
+        await trio.to_thread.run_sync(found.update, pointers.pointers_in(batch))
+    return found
+
+
+async def _git(path: Path, *arguments: str, stdin: bytes = b"") -> bytes:
+    done = await capture_git(path, *arguments, stdin=stdin, bytes_max=GIB)
+    if done.code or done.cut or "error:" in done.stderr:  # an incomplete list would let objects be dropped
+        raise errors.Unavailable(f"git {arguments[0]} failed to list LFS pointers: {done.stderr[-300:]!a}")
+    return done.stdout
+
+
+async def lacking(repository: Repository, wanted: Iterable[Pointer]) -> list[Pointer]:
+    """Returns the pointers whose objects the repository does not hold, in order."""
+    found = []
+    for count, pointer in enumerate(wanted, 1):
+        if repository.lfs.open(pointer) is None:
+            found.append(pointer)
+        if not count & 255:
+            await trio.lowlevel.checkpoint()
+    return sorted(found)
+
+
+async def collect(repository: Repository, named: Collection[Pointer], now_ns: int, keep_ns: int) -> int:
+    """Marks the objects that are not `named`, drops those that were marked `keep_ns` ago, and returns their
+    number. `named` are the pointers among all git objects at `now_ns` or later.
+    """
+    objects, dropped = repository.lfs, 0
+    async for oid, stored in objects.walk():
+        if Pointer(oid, stored.size) in named:
+            if stored.unneeded_ns:
+                await objects.mark(oid, stored, 0)
+        elif (stored.unneeded_ns or now_ns) + keep_ns <= now_ns and stored.created_ns <= now_ns:
+            dropped += await objects.remove(oid, stored)
+        elif not stored.unneeded_ns:
+            await objects.mark(oid, stored, now_ns)
+    return dropped
+
+
+async def check(repository: Repository, path: Path) -> tuple[list[str], list[str]]:
+    """Reads all objects. Returns a line for each damaged one, and one for each that the refs of the copy at
+    `path` need and the repository lacks.
+    """
+    damaged = []
+    async for oid, stored in repository.lfs.walk():
+        try:
+            await _verify(Pointer(oid, stored.size), in_order(LfsReader(repository.lfs, stored).read))
+        except (errors.InvalidArgument, errors.StorageError, errors.Stale) as error:
+            if repository.lfs.find(oid) == stored:
+                damaged.append(f"error: LFS object {oid}: {error}\n")
+    tips = (await _git(path, "for-each-ref", "--format=%(objectname)")).split()
+    missing = await lacking(repository, await find_pointers(path, tips))
+    return damaged, [f"warning: missing LFS object {one.oid} ({one.size} bytes)\n" for one in missing]

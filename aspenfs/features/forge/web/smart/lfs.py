@@ -1,0 +1,222 @@
+"""The API of Git LFS below /forge/<repo>.git/info/lfs/: batch, basic transfers and locks (git-lfs,
+docs/api/). The router has checked that the client may read the repository.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any, Final
+from urllib.parse import quote
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core.lfs import locks
+from aspenfs.features.forge.core.lfs.objects import LfsReader
+from aspenfs.features.forge.core.lfs.pointers import OID, check_pointer
+from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service import lfs
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.smart.exchange import HttpExchange
+from aspenfs.kv import levels
+from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
+from aspenfs.web.json_body import parse
+
+MEDIA_TYPE: Final = "application/vnd.git-lfs+json"
+BATCH_OBJECTS_MAX: Final = 500  # git-lfs sends 100; they fit a small body
+_RANGE: Final = re.compile(r"bytes=(\d{0,19})-(\d{0,19})")
+_UNLOCK: Final = re.compile("locks/([^/]+)/unlock")
+
+Json = Mapping[str, Any]
+
+
+async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
+    method, path = exchange.request.scope["method"], exchange.request.path_params["rest"]
+    oid, status = path.removeprefix("objects/"), 200
+    names_object = oid != path and OID.fullmatch(oid)
+    if names_object and method in ("GET", "HEAD"):
+        return await _download(exchange, repository, oid)
+    if names_object and method == "PUT":
+        result = await _upload(exchange, visitor, repository, oid)
+    elif (method, path) == ("POST", "objects/batch"):
+        result = await _batch(exchange, visitor, repository)
+    elif (method, path) == ("GET", "locks"):
+        result = _list_locks(exchange.request.query_params, repository)
+    elif (method, path) == ("POST", "locks"):
+        status, result = await _lock(await _body(exchange), visitor, repository)
+    elif (method, path) == ("POST", "locks/verify"):
+        result = _verify_locks(await _body(exchange), _pusher(visitor, repository), repository)
+    elif method == "POST" and (matched := _UNLOCK.fullmatch(path)):
+        who, force = visitor.changer(repository), (await _body(exchange)).get("force") is True
+        result = {"lock": _shown(await locks.unlock(repository, matched[1], who, force=force))}
+    else:
+        raise errors.NotFound("Git LFS has no such request")
+    if method != "GET" and path not in ("objects/batch", "locks/verify"):
+        await repository.store.committed(repository.store.revision)
+    await exchange.begin(MEDIA_TYPE, status)
+    await exchange.end(json.dumps(result).encode())
+
+
+async def _body(exchange: HttpExchange) -> Json:
+    return parse(await exchange.read_all(HTTP_SMALL_BODY_BYTES))
+
+
+def _pusher(visitor: Visitor, repository: Repository) -> Principal:
+    who, settings = visitor.changer(repository), repository.settings
+    if not settings.may_push(who):
+        raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
+    return who
+
+
+# --- objects ---
+
+
+async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repository) -> Json:
+    given = await _body(exchange)
+    operation, objects, transfers = given.get("operation"), given.get("objects"), given.get("transfers")
+    if operation not in ("upload", "download"):
+        raise errors.InvalidArgument("operation: must be upload or download")
+    if not isinstance(objects, list) or not all(isinstance(one, dict) for one in objects):
+        raise errors.InvalidArgument("objects: must be a list, each with oid and size")
+    if len(objects) > BATCH_OBJECTS_MAX:
+        raise errors.TooLarge(f"a batch may have {BATCH_OBJECTS_MAX} objects: lower lfs.transfer.batchSize")
+    if transfers and not (isinstance(transfers, list) and "basic" in transfers):
+        raise errors.InvalidArgument("transfers: only basic is supported")
+    if given.get("hash_algo") not in (None, "", "sha256"):
+        raise errors.Conflict("hash_algo: only sha256 is supported")
+    if operation == "upload":
+        _pusher(visitor, repository)
+        await repository.store.require_level(levels.LFS)
+    request, answers = exchange.request, []
+    # Behind a proxy that ends TLS. The header changes only the answer to the client that has sent it.
+    scheme = "https" if request.headers.get("x-forwarded-proto") == "https" else request.scope["scheme"]
+    base = f"{scheme}://{request.headers.get('host', '')[:300]}{quote(request.scope['path'])}"
+    for one in objects:
+        found: dict[str, Any] = {"oid": one.get("oid"), "size": one.get("size")}
+        try:
+            if await _needs_transfer(repository, operation, one):
+                found["actions"] = {operation: {"href": base.removesuffix("batch") + one["oid"]}}
+        except (errors.InvalidArgument, errors.TooLarge, errors.NotFound) as error:
+            found["error"] = {
+                "code": 404 if isinstance(error, errors.NotFound) else 422,
+                "message": str(error),
+            }
+        answers.append(found)
+    return {"transfer": "basic", "objects": answers, "hash_algo": "sha256"}
+
+
+async def _needs_transfer(repository: Repository, operation: str, given: Json) -> bool:
+    pointer = check_pointer(given.get("oid"), given.get("size"))
+    is_upload = operation == "upload"
+    stored = await repository.lfs.rely_on(pointer.oid) if is_upload else repository.lfs.find(pointer.oid)
+    if stored is None and not is_upload:
+        raise _missing(repository, pointer.oid)
+    if stored is not None and stored.size != pointer.size:
+        raise errors.InvalidArgument(f"LFS object {pointer.oid} has {stored.size} bytes, not {pointer.size}")
+    return stored is None or not is_upload
+
+
+def _missing(repository: Repository, oid: str) -> errors.NotFound:
+    return errors.NotFound(
+        f"{repository.settings.name} has no LFS object {oid}: "
+        "run `git lfs push --all origin` in a clone that has it"
+    )
+
+
+async def _upload(exchange: HttpExchange, visitor: Visitor, repository: Repository, oid: str) -> Json:
+    _pusher(visitor, repository)
+    length = exchange.request.headers.get("content-length", "")
+    if not length.isdecimal():
+        raise errors.InvalidArgument("an upload needs the header Content-Length")
+    await lfs.receive(repository, check_pointer(oid, int(length)), exchange.read, visitor.service.forge.clock)
+    return {}
+
+
+async def _download(exchange: HttpExchange, repository: Repository, oid: str) -> None:
+    stored, headers = repository.lfs.find(oid), exchange.request.headers
+    if stored is None:
+        raise _missing(repository, oid)
+    reader, tag = LfsReader(repository.lfs, stored), f'"{oid}"'
+    part = _range(headers.get("range", ""), stored.size) if headers.get("if-range", tag) == tag else None
+    status, span = (200, range(stored.size)) if part is None else (206 if part else 416, part)
+    more = {"content-length": str(len(span)), "accept-ranges": "bytes", "etag": tag}
+    if part is not None:
+        more["content-range"] = f"bytes {f'{part[0]}-{part[-1]}' if part else '*'}/{stored.size}"
+    offset = span.stop if exchange.request.scope["method"] == "HEAD" else span.start
+    await exchange.read_all(0)
+    await exchange.begin(
+        "application/octet-stream", status, *((name.encode(), value.encode()) for name, value in more.items())
+    )
+
+    async def notice_disconnect() -> None:
+        await exchange.wait_gone()
+        nursery.cancel_scope.cancel()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(notice_disconnect)
+            while offset < span.stop:
+                length = min(span.stop - offset, CHUNK_BYTES_MAX - offset % CHUNK_BYTES_MAX)
+                await exchange.write(await reader.read(offset, length))
+                await trio.lowlevel.checkpoint()
+                offset += length
+            nursery.cancel_scope.cancel()
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+    if offset >= span.stop:
+        await exchange.end()
+
+
+def _range(header: str, size: int) -> range | None:
+    """Returns the bytes that a Range header asks for, or None if it is to be ignored (RFC 9110 §14.1.2)."""
+    matched = _RANGE.fullmatch(header)
+    first, last = matched.groups() if matched else ("", "")
+    if not first:
+        return range(max(size - int(last), 0), size) if last else None
+    if last and int(last) < int(first):
+        return None
+    return range(min(int(first), size), min(int(last or size) + 1, size))
+
+
+# --- locks ---
+
+
+def _shown(lock: locks.LfsLock) -> Json:
+    time = datetime.fromtimestamp(lock.locked_ns // 10**9, UTC)
+    return {"id": lock.id, "path": lock.path, "locked_at": f"{time:%FT%TZ}", "owner": {"name": lock.owner}}
+
+
+async def _lock(given: Json, visitor: Visitor, repository: Repository) -> tuple[int, Json]:
+    who, now_ns = visitor.changer(repository), visitor.service.forge.clock.time_ns()
+    lock, is_new = await locks.lock(repository, given.get("path"), who, now_ns)
+    if is_new:
+        return 201, {"lock": _shown(lock)}
+    return 409, {"lock": _shown(lock), "message": f"{lock.path} is locked by {lock.owner}"}
+
+
+def _page(given: Json, repository: Repository) -> tuple[list[locks.LfsLock], Json]:
+    limit = str(given.get("limit") or 0)
+    if not limit.isdecimal():
+        raise errors.InvalidArgument("limit: must be a number")
+    found, cursor = locks.page(repository, str(given.get("cursor") or ""), int(limit[:9]))
+    return found, {"next_cursor": cursor} if cursor else {}
+
+
+def _list_locks(given: Json, repository: Repository) -> Json:
+    path, identity = given.get("path"), given.get("id")
+    if not path and not identity:
+        found, more = _page(given, repository)
+        return {"locks": list(map(_shown, found)), **more}
+    lock = locks.of_path(repository, path) if path else locks.of_id(repository, str(identity))
+    return {"locks": [_shown(lock)] if lock is not None and identity in (None, "", lock.id) else []}
+
+
+def _verify_locks(given: Json, who: Principal, repository: Repository) -> Json:
+    found, more = _page(given, repository)
+    return {
+        "ours": [_shown(lock) for lock in found if locks.is_held_by(lock, who)],
+        "theirs": [_shown(lock) for lock in found if not locks.is_held_by(lock, who)],
+        **more,
+    }
