@@ -1,9 +1,12 @@
 """The web pages of a real mount: by plain HTTP, and in Chromium."""
 
+import io
 import itertools
 import json
 import os
 import signal
+import tarfile
+import zipfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -90,7 +93,7 @@ def shared_site() -> Iterator[Site]:
     try:
         site = Site(mount.start(), f"http://{address}")
         _, work = site.create("team/demo", FILES, description=MARKUP)
-        git(work, "tag", "-am", "one", "both")
+        git(work, "tag", "-am", f"one for #1\n\n{MARKUP}", "both")
         git(work, "tag", "of-a-tree", "HEAD^{tree}")
         (work / "src/app.py").write_text("def main():\n    return 2\n")
         (work / "link").symlink_to("README.md")
@@ -229,6 +232,7 @@ def test_bad_addresses_get_an_error_page(site: Site) -> None:
         "x tree/nope tree/main/%00 raw/main/src blame/main commit/--all issues/0 issues/x compare?to=%00"
     )
     wrong = "log?page=0 log?page=x log?page=99999 issues?state=x issues?before=-1 tags?q=%ff"
+    missing += " archive/main.rar archive/--all.zip search/main/nope commit/main?file=.."
     for status, addresses in ((404, missing), (400, wrong)):
         for below in addresses.split():
             assert alert(site.ann.get(f"{DEMO}/-/{below}", status))
@@ -251,7 +255,7 @@ def test_a_killed_rendering_process_is_replaced(site: Site) -> None:
 
 def test_every_entry_of_a_directory_opens_and_names_stay_text(site: Site) -> None:
     home = site.ann.get(DEMO)
-    names = home.texts("#entries//a")
+    names = home.texts("a[@class='entry']")
     assert names[:4] == ["guides", "odd.git", "src", MARKUP]
     pages = {name: site.ann.get(home.link(name)) for name in names}
     assert pages["caf\\xe9 #?%41 .txt"].text("#L1/td") == "café"
@@ -259,6 +263,65 @@ def test_every_entry_of_a_directory_opens_and_names_stay_text(site: Site) -> Non
     assert "too large" in pages["large.bin"].text()
     assert "1" * 40 in pages["module"].text()
     assert "Symbolic link" in pages["link"].text()
+
+
+def test_a_listing_has_last_commits_a_linked_readme_and_links_to_submodules(site: Site) -> None:
+    hidden, library = site.create("mod/hidden", {}, readers=["ann"])
+    head = git(library, "rev-parse", "HEAD")
+    urls = {
+        "near": "../hidden.git",
+        "ssh": "git@host:mod/hidden.git",
+        "far": "https://u:pw@example.org/a.git",
+    }
+    modules = "".join(f'[submodule "{name}"]\n\tpath = {name}\n\turl = {url}\n' for name, url in urls.items())
+    files = {".gitmodules": modules.encode(), "docs/a.MD": b"<h1 align=center>Hi</h1>\n\n[b](b.md)"}
+    address, work = site.create("mod/app", files)
+    (work / "README.MD").symlink_to("docs/a.MD")
+    git(work, "add", ".")
+    git(
+        work,
+        "update-index",
+        "--index-info",
+        stdin="".join(f"160000 {head}\t{one}\n" for one in urls).encode(),
+    )
+    git(work, "commit", "-m", "Modules for #3")
+    git(work, "push", "origin", "main")
+    page = site.ann.get(address)
+    assert page.texts("a[@class='last']")[:3] == ["first: 1", "first: 1", "Modules for #3"]
+    assert (page.text("#readme//h1"), page.link("b")) == ("Hi", f"{site.url}{address}/-/tree/main/docs/b.md")
+    assert list(map(page.link, urls)) == [f"{site.url}{hidden}/-/tree/{head}"] * 2 + ["https://example.org/a"]
+    assert site.bob.get(address).link("near").endswith("/mod/app/-/tree/main/near")
+    assert site.ann.get(page.link("Modules for #3")).link("#3").endswith("/-/issues/3")
+
+
+def test_code_is_searched_and_a_long_result_is_cut_with_a_notice(site: Site) -> None:
+    def search(address: str, status: int = 200, **query: str) -> Document:
+        return site.ann.get(address, status, params=query)
+
+    page = search(f"{DEMO}/-/search/main", q="RETURN")
+    assert (page.texts("a[@class='subject']"), page.text("td/b")) == (["src/app.py"], "return")
+    assert site.ann.get(page.link("2")).text("#L2/td") == "return 2"
+    assert search(f"{DEMO}/-/search", q=MARKUP).texts("a[@class='subject']") == [MARKUP, "README.md"]
+    for below, query in (("main", {"q": "RETURN", "case": "1"}), ("main/guides", {"q": "return"})):
+        assert "No line contains" in search(f"{DEMO}/-/search/{below}", **query).text()
+    assert "one line" in alert(search(f"{DEMO}/-/search", 400, q="a\0"))
+    address, _ = site.create(files={"a": b"x" * 9000 + "-É\n".encode() * 600})
+    page = search(f"{address}/-/search", q="-é")
+    assert "only the first matches" in page.text()
+    assert (len(page.all("td/b")), page.texts("td")[0]) == (500, "…" + "x" * 100 + "-É")
+
+
+def test_a_tag_has_its_message_and_archives(site: Site) -> None:
+    tags = site.ann.get(f"{DEMO}/-/tags?q=both")
+    assert f"one for #1 {MARKUP}" in tags.text().replace('#1"', '#1 "')
+    assert "one for #1" in site.ann.get(f"{DEMO}/-/commit/main~1").text()
+    packed = site.ann.get(f"{DEMO}/-/archive/main.tar.gz").response
+    assert packed.headers["content-disposition"] == 'attachment; filename="demo-main.tar.gz"'
+    with tarfile.open(fileobj=io.BytesIO(packed.content)) as archive:
+        assert archive.extractfile("demo-main/large.bin").read() == LARGE
+    with zipfile.ZipFile(io.BytesIO(site.ann.get(tags.link("zip")).response.content)) as archive:
+        assert archive.read("demo-both/src/app.py") == FILES["src/app.py"]
+    Visitor(site.url).get(f"{DEMO}/-/archive/main.zip", 401)
 
 
 def test_links_of_a_readme_lead_to_highlighted_files_with_blame_and_history(site: Site) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.forge.core.objects.pack_format import name_of
-from aspenfs.features.forge.core.refs.tags import newest_tags
+from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags
 from aspenfs.features.forge.service.pack_verification import index_small_pack
 from tests.features.forge.forges import Bytes
 from tests.features.forge.packs import commit_of, pack_of
@@ -86,10 +86,15 @@ async def test_packed_refs_name_the_object_behind_each_annotated_tag(team: Team,
 
 
 @in_team
-async def test_tags_are_ordered_by_date_and_then_by_version(team: Team) -> None:
+async def test_tags_are_ordered_by_date_or_by_version(team: Team) -> None:
     for name, time_s in (("v1.9", 5), ("v1.10", 5), ("v2", 4), ("a-late", 1_800_000_000)):
         await tag(team, name, team.first, "commit", time_s)
     await team.push("refs/tags/light", team.first)
     await team.push("refs/tags/z-blob", await team.store_object(b"blob", b"key"))
     names = [name.removeprefix(b"refs/tags/").decode() for name in await newest_tags(team.repository)]
     assert names == ["a-late", "light", "v1.10", "v1.9", "v2", "z-blob"]
+    for name in ("1.10rc10", "1.10rc2", "v1.10.post1", "lib/v9.0"):
+        await team.push(f"refs/tags/{name}", team.first)
+    assert b" ".join(await highest_tags(team.repository)).replace(b"refs/tags/", b"") == (
+        b"v2 v1.10.post1 v1.10 1.10rc10 1.10rc2 v1.9 lib/v9.0 a-late light z-blob"
+    )

@@ -21,7 +21,7 @@ from aspenfs.features.forge.core.objects.lookup import GitObjectLocation, GitObj
 from aspenfs.features.forge.core.objects.pack_format import COMMIT, TAG, TREE, TYPE_NAMES
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.limits import MIB
+from aspenfs.limits import KIB, MIB
 from aspenfs.lru import Lru
 
 EMPTY_TREE: Final = b"4b825dc642cb6eb9a060e54bf8d69288fbee4904"
@@ -29,11 +29,15 @@ SUBMODULE: Final = 0o160000
 ID_PREFIX: Final = re.compile(rb"[0-9a-f]{7,40}")
 OUTPUT_BYTES_MAX: Final = 16 * MIB  # of a diff or blame
 PARSED_BYTES_MAX: Final = 8 * MIB  # of a commit, tag or tree: about 200,000 entries
+TAG_BYTES_MAX: Final = 64 * KIB  # that are read for its message
 ANCESTORS_MAX: Final = 10_000  # in main~N
 _NESTING_MAX: Final = 16  # tags of tags, symbolic refs to symbolic refs
 _TIME_S_MAX: Final = 2**63 // 10**9  # stat(2) has room for it
 _REVISION: Final = re.compile(rb"([^~^]+)((?:[~^]\d{0,5}){0,8})")
 _PERSON: Final = re.compile(rb"([^<]*)<([^>]*)>(?: (\d{1,20}) ([+-]\d{4}))?")
+_SIGNATURE: Final = re.compile(
+    rb"^-----BEGIN (?:PGP SIGNATURE|SSH SIGNATURE|SIGNED MESSAGE)-----$", re.MULTILINE
+)
 _TREE_ENTRY: Final = re.compile(rb"([0-7]{1,7}) ([^\0]*)\0(.{20})", re.DOTALL)
 
 
@@ -222,6 +226,17 @@ class GitHistory:
             found = parse_commit(identity, await self._whole(identity, COMMIT))
             _commits.keep(key, found, 2 * len(found.raw) + 800)
         return found
+
+    async def tag_message(self, identity: bytes) -> tuple[GitPerson, bytes] | None:
+        """Returns the tagger and the message of an annotated tag, without its signature; None for another
+        object.
+        """
+        located = await self._locate(identity)
+        if await located.type() != TAG:
+            return None
+        head, _, message = (await (await located.open()).read(0, TAG_BYTES_MAX)).partition(b"\n\n")
+        tagger = parse_commit(identity, b"author " + header(head, b"tagger")).author
+        return tagger, _SIGNATURE.split(message, 1)[0].strip()
 
     async def entries(self, tree: bytes) -> Mapping[bytes, GitTreeEntry]:
         """Returns a tree's entries by name, in git's order.

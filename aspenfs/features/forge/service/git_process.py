@@ -75,6 +75,7 @@ async def stream_git(
     stdin: bytes | IO[bytes] = b"",
     environment: Mapping[str, str] | None = None,
     timeout_s: int = LONG_S,
+    niceness: int = 0,
 ) -> tuple[int, str]:
     """Runs git in `path` and passes its output to `sink`. Returns the exit code and stderr.
 
@@ -87,6 +88,8 @@ async def stream_git(
     try:
         with suppress(ProcessLookupError, PermissionError):  # it has ended; it has a lower limit
             resource.prlimit(process.pid, resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+            if niceness:
+                os.setpriority(os.PRIO_PGRP, process.pid, niceness)
         with trio.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_keep_stderr, process, stderr)

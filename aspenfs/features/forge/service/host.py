@@ -19,6 +19,7 @@ from aspenfs.features.forge.core.objects import loose
 from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.fsck import check_objects
+from aspenfs.features.forge.service.last_commits import LastCommits
 from aspenfs.features.forge.service.pack_verification import (
     DescriptorSource,
     DiskSource,
@@ -27,6 +28,7 @@ from aspenfs.features.forge.service.pack_verification import (
     links_of_loose,
     links_of_pack,
 )
+from aspenfs.features.forge.service.page_git import PageGit
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.spool import FileSpool
 from aspenfs.seams import Clock
@@ -47,6 +49,9 @@ class GitHost:
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(mode=0o700, exist_ok=True)  # the git of a killed daemon may still write there
         self.git = RepositoryCache(directory)
+        self.page_git = PageGit(self.git, 4, "pages")
+        self.anonymous_page_git = PageGit(self.git, 2, "readers without a token")
+        self.last_commits = LastCommits()
         self.packing = trio.Lock()  # gc and fsck: each needs room for a copy of a repository
         self.mirroring: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()  # by repository
         self._nursery: trio.Nursery | None = None
@@ -117,8 +122,9 @@ class GitHost:
                 await check_objects(repository, name, file, index, self.directory)
 
     async def run(self) -> None:
-        """Runs background pack verifications and tidies the pack cache, until cancelled."""
+        """Runs background verifications and scans, and tidies the pack cache, until cancelled."""
         async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(self.last_commits.run)
             try:
                 await self.git.keep_tidy()
             finally:

@@ -47,6 +47,7 @@ FILTERS: Final = {
     "changed": changed,
     "counted": counted,
     "highlight": markup.highlight,
+    "linked": markup.linked,
     "markdown": markup.markdown,
     "quote": quote,
     "text": text,

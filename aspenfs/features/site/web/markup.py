@@ -1,4 +1,5 @@
-"""Renders users' text as HTML: highlighted code, and Markdown without raw HTML.
+"""Renders users' text as HTML: highlighted code, and Markdown, of whose raw HTML only files keep the
+harmless part.
 
 Both can take unbounded time on unlucky input. Each page has a budget of CPU time for them; what exceeds it is
 shown as plain text. The budget uses a signal, so this code runs only in the main thread of a rendering
@@ -11,8 +12,8 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cache, lru_cache
-from html import escape
+from functools import cache, lru_cache, partial
+from html import escape, unescape
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import urljoin
 
@@ -21,6 +22,8 @@ from markdown_it.token import Token
 from markupsafe import Markup
 from pygments import lexers, token
 from pygments.util import ClassNotFound
+
+from aspenfs.features.site.web.sanitizer import ANCHOR, is_absolute, sanitized
 
 BUDGET_S: Final = 2.0
 _GROWTH_MAX: Final = 20  # of Markdown as HTML: each use of a reference repeats its whole address
@@ -36,7 +39,14 @@ _CLASSES: Final = (
 _HIDDEN: Final = re.compile("[\0-\x08\x0b\r-\x1f\x7f\u200b\u2028-\u202e\u2066-\u2069\ufeff]")
 _SCHEME: Final = re.compile(r"([^/?#]*):")
 _TASKS: Final = {"[ ] ": "☐ ", "[x] ": "☑ ", "[X] ": "☑ "}
-_ANCHOR: Final = "text-"  # before the ids of headings, which must not take those of the page
+_RAW_TAGS_MAX: Final = 10_000  # in a file, since parsing can take quadratic time; beyond it they are text
+_RAW_IMAGE: Final = re.compile(r"<img\b[^<>]*>", re.IGNORECASE)
+_RAW_ATTRIBUTE: Final = re.compile(r"""\s(src|alt)\s*=\s*("[^"]*"|'[^']*'|[^\s>]*)""", re.IGNORECASE)
+# An abbreviated id needs a digit and a letter, or numbers and words would become links.
+_COMMIT: Final = (
+    r"(?<![\w#/.:=@-])(?=[0-9]*[a-f])(?=[a-f]*[0-9])(?:[0-9a-f]{40}|[0-9a-f]{7,12})(?![\w/-]|\.\w)"
+)
+_BARE: Final = re.compile(rf"(\bhttps?://[^\s<>]*[\w/=]|(?<![\w&])#[0-9]{{1,9}}\b|{_COMMIT})")
 
 T = TypeVar("T")
 _too_slow: Final = deque[int](maxlen=256)  # hashes of texts that are not tried again
@@ -92,8 +102,12 @@ def highlight(code: str, name: str, budget: CpuBudget) -> Sequence[Markup]:
     if code and not code.endswith("\n"):
         code += "\n"
     html = budget.run(code, lambda: _coloured(code, _lexer_of(name.rpartition("/")[2]))) or escape(code)
-    html = _HIDDEN.sub(lambda found: f"<mark>U+{ord(found[0]):04X}</mark>", html)
-    return [Markup(line) for line in html.split("\n")[:-1]]
+    return [Markup(line) for line in revealed(html).split("\n")[:-1]]
+
+
+def revealed(html: str) -> str:
+    """Replaces the characters that could mislead a reviewer by their marked code points."""
+    return _HIDDEN.sub(lambda found: f"<mark>U+{ord(found[0]):04X}</mark>", html)
 
 
 @lru_cache(1024)
@@ -130,13 +144,14 @@ class LinkBases(NamedTuple):
     """The URL prefixes against which relative links in Markdown are resolved.
 
     `pages` and `images` lead to the root of the files, and `source` is the quoted path of the text below that
-    root. `numbers` is the prefix for references such as #12.
+    root. `numbers` is the prefix for references such as #12, and `commits` that for commit ids.
     """
 
     pages: str = ""
     images: str = ""
     source: str = ""
     numbers: str = ""
+    commits: str = ""
 
 
 class _Parser(MarkdownIt):
@@ -151,9 +166,20 @@ def markdown(text: str, budget: CpuBudget, **links: str) -> Markup:
     return Markup('<pre class="wrap">{}</pre>').format(text) if html is None else Markup(html)
 
 
+def linked(text: str, budget: CpuBudget, **links: str) -> Markup:
+    """Returns plain text as HTML with links for URLs, #12 and commit ids. `links` are as for `markdown`."""
+
+    def render() -> str:
+        parser = _parser(False, False)
+        tokens = list(_bare_links(text, LinkBases(**links)))
+        return str(parser.renderer.render([Token("inline", "", 0, children=tokens)], parser.options, {}))
+
+    return Markup(budget.run(text, render) or escape(text))
+
+
 @cache
-def _parser(breaks: bool) -> MarkdownIt:
-    options = {"html": False, "breaks": breaks, "highlight": _fenced}
+def _parser(breaks: bool, has_html: bool) -> MarkdownIt:
+    options = {"html": has_html, "breaks": breaks, "highlight": _fenced}
     return _Parser("commonmark", options).enable(["table", "strikethrough"])
 
 
@@ -166,15 +192,18 @@ def _fenced(code: str, language: str, _: str) -> str:
 
 @lru_cache(64)
 def _markdown(text: str, links: LinkBases) -> str | None:
-    parser = _parser(not links.source)  # in a comment, a new line is meant as one
+    is_file = bool(links.source)  # in a comment, a new line is meant as one, and <T> as text
+    parser = _parser(not is_file, is_file and text.count("<") <= _RAW_TAGS_MAX)
     blocks, headings = parser.parse(text), Counter[str]()
     for at, block in enumerate(blocks):
         if block.type == "heading_open":
-            slug = re.sub(r"[^\w-]", "", blocks[at + 1].content.lower().replace(" ", "-"))
-            block.attrSet("id", _ANCHOR + slug + (f"-{headings[slug]}" if headings[slug] else ""))
+            slug = re.sub(r"<[^<>]*>|[^\w-]", "", blocks[at + 1].content.lower().replace(" ", "-"))
+            block.attrSet("id", ANCHOR + slug + (f"-{headings[slug]}" if headings[slug] else ""))
             headings[slug] += 1
         if style := block.attrs.pop("style", ""):  # of a table's cell; the CSP allows no inline styles
             block.attrSet("class", str(style).removeprefix("text-align:"))
+        if block.type == "html_block":
+            block.content = _RAW_IMAGE.sub(_own_image, block.content)
         if block.children:
             first = block.children[0]
             if (
@@ -185,7 +214,18 @@ def _markdown(text: str, links: LinkBases) -> str | None:
                 first.content = _TASKS[block.content[:4]] + first.content[4:]
             block.children = list(_linked(block.children, links))
     html = str(parser.renderer.render(blocks, parser.options, {}))
-    return html if len(html) <= _GROWTH_MAX * len(text) + 4096 else None
+    chars_max = _GROWTH_MAX * len(text) + 4096
+    if is_file and len(html) <= chars_max:
+        html = sanitized(
+            html, *(partial(_resolve, root, links.source) for root in (links.pages, links.images))
+        )
+    return html if len(html) <= chars_max else None
+
+
+def _own_image(tag: re.Match[str]) -> str:
+    """Returns a raw <img> unchanged, or its alternative text if the picture is on another site."""
+    values = {name.lower(): unescape(value.strip("\"'")) for name, value in _RAW_ATTRIBUTE.findall(tag[0])}
+    return escape(values.get("alt", "")) if is_absolute(values.get("src", "")) else tag[0]
 
 
 def _linked(inlines: Sequence[Token], links: LinkBases) -> Iterator[Token]:
@@ -194,26 +234,32 @@ def _linked(inlines: Sequence[Token], links: LinkBases) -> Iterator[Token]:
         if one.tag == "a":
             depth += one.nesting
         if one.type == "link_open":
-            one.attrs.update(href=_resolve(str(one.attrs["href"]), links.pages, links), rel="nofollow")
+            one.attrs["rel"] = "nofollow"
+        if one.type == "html_inline":
+            if edge := re.match(r"<(/?)a[\s>]", one.content, re.IGNORECASE):
+                depth = 0 if edge[1] else 1
+            one.content = _RAW_IMAGE.sub(_own_image, one.content)
         if one.type == "image":
             address = str(one.attrs["src"])
-            if _is_absolute(address):  # loading it would report each reader to that site
+            if is_absolute(address):  # loading it would report each reader to that site
                 words = one.content or address
                 yield from [_words(words)] if depth else _link(address, words)
                 continue
-            one.attrs["src"] = _resolve(address, links.images, links)
         if one.type == "text" and not depth:
             yield from _bare_links(one.content, links)
+        elif one.type == "code_inline" and not depth and links.commits and re.fullmatch(_COMMIT, one.content):
+            opening, _, closing = _link(links.commits + one.content, "")
+            yield from (opening, one, closing)
         else:
             yield one
 
 
 def _bare_links(text: str, links: LinkBases) -> Iterator[Token]:
-    for at, part in enumerate(re.split(r"(\bhttps?://[^\s<>]*[\w/=]|(?<![\w&])#[0-9]{1,9}\b)", text)):
-        if at % 2 and not part.startswith("#"):
+    for at, part in enumerate(_BARE.split(text)):
+        if at % 2 and part.startswith("http"):
             yield from _link(part, part)
-        elif at % 2 and links.numbers:
-            yield from _link(links.numbers + part[1:], part)
+        elif at % 2 and (prefix := links.numbers if part.startswith("#") else links.commits):
+            yield from _link(prefix + part.lstrip("#"), part)
         else:
             yield _words(part)
 
@@ -227,14 +273,8 @@ def _link(address: str, text: str) -> list[Token]:
     return [opening, _words(text), Token("link_close", "a", -1)]
 
 
-def _is_absolute(address: str) -> bool:
-    return address.startswith("//") or _SCHEME.match(address) is not None
-
-
-def _resolve(address: str, root: str, links: LinkBases) -> str:
-    if _is_absolute(address) or not links.source:
-        return address
+def _resolve(root: str, source: str, address: str) -> str:
     path, _, fragment = address.partition("#")
     if fragment:
-        fragment = "#" + ("" if re.fullmatch(r"L\d+", fragment) else _ANCHOR) + fragment
-    return (path and f"{root}/{urljoin('/' + links.source, path).lstrip('/')}") + fragment
+        fragment = "#" + ("" if re.fullmatch(r"L\d+", fragment) else ANCHOR) + fragment
+    return (path and f"{root}/{urljoin('/' + source, path).lstrip('/')}") + fragment

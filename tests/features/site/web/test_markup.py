@@ -5,7 +5,7 @@ from html import unescape
 
 import pytest
 
-from aspenfs.features.site.web.markup import CpuBudget, highlight, markdown
+from aspenfs.features.site.web.markup import CpuBudget, highlight, linked, markdown
 
 
 def rendered(text: str) -> str:
@@ -17,14 +17,14 @@ def rendered(text: str) -> str:
 @pytest.mark.parametrize(
     "text",
     [
-        "<script>x</script> <a href=x>",
+        "<script>x</script> <img src=//example.org/b.png>\n\n<p><IMG SRC='https://example.org/b.png'>",
         "[x](javascript:x) [x](JaVa&#83;cript:x) [x](<java\tscript:x>) [x](< javascript:x>) <javascript:x>",
         "[x][1]\n\n[1]: vbscript:x",
         "![x](data:image/png;base64,AA) [x](file:///x)",
         '```"><script>\n<script>\n```\n```html\n<script>\n```\n```\n<pre><script>\n```',
     ],
 )
-def test_markdown_has_no_raw_html_and_no_script_addresses(text: str) -> None:
+def test_markdown_has_no_scripts_and_no_pictures_of_other_sites(text: str) -> None:
     assert not re.search("<(script|a|img)|wrap", rendered(text))
 
 
@@ -37,14 +37,46 @@ def test_markdown_has_no_raw_html_and_no_script_addresses(text: str) -> None:
         ("![x](//example.org/b.png)", '<a href="//example.org/b.png" rel="nofollow">x</a>'),
         ("[![x](https://example.org/b.png) #1](#y)", '<a href="#text-y" rel="nofollow">x #1</a>'),
         ("(https://example.org/a).", 'href="https://example.org/a"'),
-        ("see #12", 'href="/issues/12"'),
         ("# Merge\n# Merge", 'id="text-merge-1"'),
         ("|a|\n|-:|", '<th class="right">'),
         ("- [x] done", "☑ done"),
+        (
+            '<p align="center"><img src="b.png" width=9>',
+            '<p align="center"><img src="/raw/guides/b.png" width="9">',
+        ),
+        ("<details><summary>a</summary>\n\n*b*<!-- c -->", "</summary>\n<p><em>b</em></p>\n</details>"),
+        (
+            '<a href="b.md" name=main>see #1</a>',
+            '<a href="/tree/guides/b.md" name="text-main" rel="nofollow">see #1<',
+        ),
+        ('<img src="https://example.org/b.png" alt="&lt;b>x"> y', " y"),
+        ("```py\nif\n```", '<span class="k">if</span>'),
     ],
 )
 def test_markdown_is_fitted_to_the_site(text: str, html: str) -> None:
     assert html in rendered(text)
+
+
+def test_only_the_harmless_part_of_a_files_html_is_kept_and_that_of_a_comment_is_text() -> None:
+    text = (
+        '</article><div class="notice" style="color:red" onclick=x id=main><style>*{}</style>'
+        '<form action=/x><button>b</button></form><iframe src=/x></iframe><a href="java&#9;script:x">c</a>'
+        '<img srcset="//example.org/b 1x" alt=">" src="//example.org/b"><base href=//a><svg onload=x>'
+    )
+    assert (
+        re.sub('&gt;|>(?=")', "", rendered(text))
+        == '<div id="text-main">b<a rel="nofollow">c</a><img alt=""></div>'
+    )
+    assert "<" not in markdown(text, CpuBudget(60)).removeprefix("<p>").removesuffix("</p>\n")
+    assert "<div>" not in rendered("<div>" * 10_001)
+
+
+def test_commit_ids_and_numbers_become_links_but_not_words_and_other_ids() -> None:
+    text = f"<b> #7 (1a2b3c4) `5d6e7f80`, {'a1' * 20}. 1234567 defaced 123e4567-e89b x/1a2b3c4 {'a1' * 32}"
+    for render in (markdown, linked):
+        html = render(text, CpuBudget(60), numbers="i/", commits="c/")
+        assert re.findall('href="(.*?)"', html) == ["i/7", "c/1a2b3c4", "c/5d6e7f80", f"c/{'a1' * 20}"]
+        assert "&lt;b&gt;" in html
 
 
 @pytest.mark.parametrize("name", ["a.py", "a.c", "a.html", "a.md", "a.robot", "a.sh-session", "a"])

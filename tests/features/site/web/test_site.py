@@ -50,7 +50,7 @@ from aspenfs.features.forge.web import pages
 pages.routes(None)
 assert "aspenfs.features.site.web.site" not in sys.modules
 import aspenfs.features.forge.web.pages.section
-assert not {"jinja2", "pygments", "markdown_it"} & set(sys.modules)
+assert not {"jinja2", "pygments", "markdown_it", "nh3"} & set(sys.modules)
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
 

@@ -20,6 +20,9 @@ _HEAD_BYTES: Final = 8192  # of a tag or commit: its date comes before any long 
 _NESTING_MAX: Final = 64  # tags of tags
 _OBJECT: Final = re.compile(rb"object ([0-9a-fA-F]{40})\n")
 _DATE: Final = re.compile(rb"^(?:tagger|committer) .*> (\d{1,20}) ", re.MULTILINE)
+# A prefix, dotted numbers (or one after "v"), and the rest.
+_VERSION: Final = re.compile(rb"(\D*?)(?:[vV]?(\d{1,20}(?:\.\d{1,20})+)|[vV](\d{1,20}))(.*)")
+_PRERELEASE: Final = re.compile(rb"[-._]?(?:alpha|beta|dev|pre|rc|snapshot|[abm]\d)", re.IGNORECASE)
 
 
 class PeeledTarget(NamedTuple):
@@ -45,6 +48,7 @@ class _Cache:
         self.targets: dict[bytes, PeeledTarget] = {}
         self.packed = PackedRefs(-1, (), b"", b"")
         self.newest: tuple[int, Sequence[bytes]] = -1, ()
+        self.highest: tuple[Sequence[bytes], Sequence[bytes]] = (), ()  # `newest`, and that by version
 
 
 _caches: Final = WeakKeyDictionary[Repository, _Cache]()
@@ -74,11 +78,45 @@ async def newest_tags(repository: Repository) -> Sequence[bytes]:
 
         def order(name: bytes) -> tuple[int, bytes]:
             target = targets.get(refs[name])
-            return target.time_s if target else 0, re.sub(rb"\d+", lambda digits: digits[0].zfill(20), name)
+            return target.time_s if target else 0, _padded(name)
 
         names = [name for name in refs if name.startswith(TAGS)]
         cache.newest = version, sorted(names, key=order, reverse=True)
     return cache.newest[1]
+
+
+async def highest_tags(repository: Repository) -> Sequence[bytes]:
+    """Returns the refs of all tags, the highest version first. A release is higher than its candidates.
+
+    Versions with a prefix, such as `lib/v1.2`, follow by prefix; tags that are no version come last, by date.
+    """
+    cache, newest = _cache_of(repository), await newest_tags(repository)
+    if cache.highest[0] is not newest:
+        groups: dict[bytes, list[tuple[tuple[int, ...], bool, bytes, bytes]]] = {}
+        others = []
+        for count, name in enumerate(newest):
+            if version := _VERSION.fullmatch(name, len(TAGS)):
+                numbers, rest = tuple(map(int, (version[2] or version[3]).split(b"."))), version[4]
+                key = numbers, not _PRERELEASE.match(rest), _padded(rest), name
+                groups.setdefault(version[1], []).append(key)
+            else:
+                others.append(name)
+            if count & 255 == 255:
+                await repository.chunks.yield_to_loop()
+        versions = [key[-1] for prefix in sorted(groups) for key in sorted(groups[prefix], reverse=True)]
+        cache.highest = newest, versions + others
+    return cache.highest[1]
+
+
+async def tags_of(repository: Repository, commit: bytes) -> list[bytes]:
+    """Returns the refs of the tags that lead to a commit, the highest version first."""
+    names, targets = await highest_tags(repository), _cache_of(repository).targets
+    values = {value for value, target in targets.items() if target.peeled == commit}
+    return [name for name in names if repository.refs.get(name) in values] if values else []
+
+
+def _padded(name: bytes) -> bytes:
+    return re.sub(rb"\d+", lambda digits: digits[0].zfill(20), name)
 
 
 def _cache_of(repository: Repository) -> _Cache:

@@ -7,8 +7,8 @@ import trio
 from starlette.responses import PlainTextResponse, Response
 
 from aspenfs import errors
-from aspenfs.features.forge.core.names import HEADS
-from aspenfs.features.forge.core.refs.tags import newest_tags
+from aspenfs.features.forge.core.names import HEADS, TAGS
+from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags, tags_of
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from aspenfs.features.forge.web.pages.files import INERT, location_values
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, summary
@@ -40,9 +40,11 @@ async def commit(place: RepositoryVisit) -> WebPage | Response:
     found = await place.history.resolve(place.rest)
     if "raw" in place.visit.query:
         return await raw_diff(place, None, found.id)
+    tags = (await tags_of(place.repository, found.id))[:ROWS]
     return place.page(
         "commit.html",
         "log",
+        tags=[(name[len(TAGS) :], place.revision_of(name), await _annotation(place, name)) for name in tags],
         commit=summary(found),
         body=found.message[:TEXT_BYTES_MAX].strip().partition("\n")[2].strip("\n"),
         author=found.author._asdict(),
@@ -76,8 +78,7 @@ async def fork_of(place: RepositoryVisit, old: bytes, new: bytes) -> bytes:
 
 async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, Any]:
     """Returns the template values for the list of commits that `new` has and `old` lacks."""
-    git = place.visitor.service.host.git
-    listed = await git.run(place.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old)
+    listed = await place.git.run(place.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old)
     if listed.code:
         raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")
     identities, found = listed.stdout.split(), []
@@ -117,11 +118,20 @@ async def raw_diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> Res
     return PlainTextResponse(output.stdout, headers=INERT)
 
 
+async def _annotation(place: RepositoryVisit, ref: bytes) -> dict[str, Any] | None:
+    """Returns the template values for the message of an annotated tag, or None for any other ref."""
+    with suppress(errors.NotFound, errors.TooLarge):
+        if ref.startswith(TAGS) and (found := await place.history.tag_message(place.history.ref(ref) or b"")):
+            return {"tagger": found[0].name[:250], "time_s": found[0].time_s, "message": found[1]}
+    return None
+
+
 async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
-    """Lists the branches by name, with the default branch first, or the tags, newest first."""
+    """Lists the branches by name, with the default branch first, or the tags by version or date."""
     wanted, page = place.visit.query.get("q", "").strip().encode().lower(), place.visit.page_number
     repository, default = place.repository, place.default_ref
-    names = list(repository.refs.below(prefix) if prefix == HEADS else await newest_tags(repository))
+    tags = newest_tags if place.visit.query.get("sort") == "date" else highest_tags
+    names = list(repository.refs.below(prefix) if prefix == HEADS else await tags(repository))
     if wanted:
         names = [name for name in names if wanted in name[len(prefix) :].lower()]
     if default in names:
@@ -131,7 +141,7 @@ async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
         tip = None
         with suppress(errors.NotFound, errors.TooLarge):  # a tag may name any object
             tip = summary(await place.history.resolve(name))
-        found.append((name[len(prefix) :], place.revision_of(name), tip))
+        found.append((name[len(prefix) :], place.revision_of(name), tip, await _annotation(place, name)))
         await trio.lowlevel.checkpoint()
     tab = "branches" if prefix == HEADS else "tags"
     return place.page("refs.html", tab, found=found, page=page, has_more=len(names) > page * ROWS)

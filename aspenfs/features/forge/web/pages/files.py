@@ -3,7 +3,9 @@ downloads.
 """
 
 import logging
-from collections.abc import Mapping
+import posixpath
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 from urllib.parse import quote
@@ -16,7 +18,8 @@ from aspenfs import errors
 from aspenfs.features.forge.core.history import GitTreeEntry
 from aspenfs.features.forge.core.names import HEADS
 from aspenfs.features.forge.core.objects.lookup import GitObjectReader
-from aspenfs.features.forge.core.refs.tags import newest_tags
+from aspenfs.features.forge.core.refs.tags import highest_tags
+from aspenfs.features.forge.web.pages import submodules
 from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit, summary
 from aspenfs.features.site.web.visit import WebPage
 from aspenfs.limits import KIB, MIB
@@ -27,12 +30,15 @@ SHOWN_BYTES_MAX: Final = MIB  # of a file; a larger one can be downloaded
 SHOWN_LINES_MAX: Final = 20_000  # browsers take seconds for such a table
 ENTRIES: Final = 1_000  # of a directory, on one page
 _MENU_REFS: Final = 15  # branches in the menu, and as many tags
-_PIECE_BYTES: Final = 256 * KIB
+PIECE_BYTES: Final = 256 * KIB
 _READMES: Final = [
-    stem + ending
+    stem + spelled
     for ending in (b".md", b".markdown", b"", b".txt", b".rst")
-    for stem in (b"README", b"Readme", b"readme")
+    for spelled in (ending, ending.upper(), ending.title())
+    for stem in (b"README", b"Readme", b"readme", b"ReadMe")
 ]
+_LINKS_MAX: Final = 8  # that are followed to a README
+_LINK_BYTES_MAX: Final = 4096
 _SVG: Final = "image/svg+xml"
 _IMAGES: Final = {
     b"png": "image/png", b"jpg": "image/jpeg", b"jpeg": "image/jpeg", b"gif": "image/gif",
@@ -43,7 +49,7 @@ INERT: Final = {"content-security-policy": "default-src 'none'; style-src 'unsaf
 
 async def location_values(place: RepositoryVisit, at: CommitPath) -> dict[str, Any]:
     """Returns the template values for the path and the menu of refs at the top of a page."""
-    tags = await newest_tags(place.repository)
+    tags = await highest_tags(place.repository)
     menu = {
         title: [place.revision_of(name) for name in islice(names, _MENU_REFS)]
         for title, names in (("branches", place.repository.refs.below(HEADS)), ("tags", tags))
@@ -58,11 +64,14 @@ async def tree(place: RepositoryVisit) -> WebPage:
     at = await place.position()
     entry = await place.history.entry(at.commit, at.path)
     if not entry.is_directory:
+        folder = posixpath.dirname(at.path)
         return place.page(
             "file.html",
             "code",
             file=await _file(place, entry),
             blame=None,
+            module=(await submodules.addresses(place, at.commit, folder, [entry])).get(entry.name),
+            last=(await _last_commits(place, at._replace(path=folder), [entry])).get(entry.name),
             **await location_values(place, at),
         )
     entries, page = await place.history.entries(entry.id), place.visit.page_number
@@ -72,10 +81,12 @@ async def tree(place: RepositoryVisit) -> WebPage:
     return place.page(
         "directory.html",
         "code",
-        entries=[(one.name, _kind(one)) for one in shown],
+        entries=[(one.name, _kind(one), one.id.decode()) for one in shown],
+        last=await _last_commits(place, at, shown),
+        modules=await submodules.addresses(place, at.commit, at.path, shown),
         page=page,
         has_more=len(entries) > page * ENTRIES,
-        readme=await _readme(place, entries),
+        readme=await _readme(place, at, entries),
         **await location_values(place, at),
     )
 
@@ -91,10 +102,35 @@ def _image_type(entry: GitTreeEntry) -> str | None:
     return _IMAGES.get(ending.lower()) if stem and _kind(entry) == "file" else None
 
 
-async def _readme(place: RepositoryVisit, entries: Mapping[bytes, GitTreeEntry]) -> dict[str, Any] | None:
-    for name in _READMES:
-        if name in entries and _kind(entries[name]) == "file":
-            return await _file(place, entries[name])
+async def _last_commits(
+    place: RepositoryVisit, at: CommitPath, entries: Sequence[GitTreeEntry]
+) -> dict[bytes, dict[str, Any] | None]:
+    """Returns the last commit of each entry: None if it is too far back, and no item while it is unknown."""
+    names, finder = [entry.name for entry in entries], place.visitor.service.host.last_commits
+    found = await finder.of(place.repository, place.git, at.commit, at.path, names)
+    commits = {}
+    for count, identity in enumerate(set(filter(None, map(found.get, names)))):
+        with suppress(errors.TooLarge):
+            commits[identity] = summary(await place.history.commit(identity))
+        if count & 7 == 7:
+            await trio.lowlevel.checkpoint()
+    return {name: commits.get(found[name]) for name in names if name in found}
+
+
+async def _readme(
+    place: RepositoryVisit, at: CommitPath, entries: Mapping[bytes, GitTreeEntry]
+) -> dict[str, Any] | None:
+    """Returns the values of a directory's README, with its `path`. Links are followed within the commit."""
+    for name in filter(entries.__contains__, _READMES):
+        entry, path = entries[name], posixpath.join(at.path, name)
+        with suppress(errors.NotFound):
+            for _ in range(_LINKS_MAX):
+                if entry.is_link:
+                    target = await (await place.history.open(entry.id)).read(0, _LINK_BYTES_MAX)
+                    path = posixpath.normpath(posixpath.join(posixpath.dirname(path), target))
+                    entry = await place.history.entry(at.commit, b".." if target.startswith(b"/") else path)
+            if _kind(entry) == "file":
+                return await _file(place, entry) | {"path": path}
     return None
 
 
@@ -133,7 +169,9 @@ async def blame(place: RepositoryVisit) -> WebPage:
         commits[identity] = summary(await place.history.commit(identity))
         await trio.lowlevel.checkpoint()
     origins = [commits[line.commit] for line in lines]
-    return place.page("file.html", "code", file=file, blame=origins, **await location_values(place, at))
+    return place.page(
+        "file.html", "code", file=file, blame=origins, last=None, **await location_values(place, at)
+    )
 
 
 async def raw(place: RepositoryVisit) -> Response:
@@ -179,9 +217,9 @@ class _Download(Response):
 
     async def _send_pieces(self, send: Send) -> bool:
         size = self._reader.size
-        for offset in range(0, size, _PIECE_BYTES):
+        for offset in range(0, size, PIECE_BYTES):
             try:
-                piece = await self._reader.read(offset, min(_PIECE_BYTES, size - offset))
+                piece = await self._reader.read(offset, min(PIECE_BYTES, size - offset))
             except errors.AspenError as error:
                 log.warning("pages: a download was cut short: %s", error)
                 return False

@@ -7,18 +7,20 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, zip_longest
+from itertools import groupby, islice, zip_longest
 from typing import Final, NamedTuple
 
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
 from aspenfs.features.forge.web.pages.changed_words import marked, partners
 from aspenfs.features.site.web.filters import text
-from aspenfs.features.site.web.markup import CpuBudget, highlight
+from aspenfs.features.site.web.markup import CpuBudget, highlight, revealed
 
 DIFF_LINES_MAX: Final = 20_000
 _UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _HUNK: Final = re.compile(rb"@@ -(\d+)(?:,\d+)? \+(\d+)")
+_FOUND: Final = re.compile(rb"[0-9a-f]{40}:([^\0]*)\0(\d+)\0(.*)\n?")
+_FOUND_CHARS_MAX: Final = 300  # of a line that a search has found
 _MODES: Final = {b"100644": "file", b"100755": "executable", b"120000": "link", b"160000": "submodule"}
 
 
@@ -195,9 +197,30 @@ def _rows(lines: Sequence[bytes], name: str, budget: CpuBudget) -> Iterator[Diff
             yield DiffRow("hunk", 0, new if line.startswith("@@") else 0, line)
 
 
+def matches(
+    output: bytes, wanted: str, is_exact: bool, lines_max: int
+) -> dict[bytes, list[tuple[int, Markup]]]:
+    """Parses the output of `git grep --null`. Returns the numbered lines of each path, with `wanted` marked.
+
+    Of a long line, only the part around the first match is kept.
+    """
+    pattern = re.compile(f"({re.escape(wanted)})", 0 if is_exact else re.IGNORECASE)
+    files: dict[bytes, list[tuple[int, Markup]]] = {}
+    for found in islice(_FOUND.finditer(output), lines_max):
+        line = _lenient(found[3]).rstrip("\r")
+        first = pattern.search(line) if len(line) > _FOUND_CHARS_MAX else None
+        start = max(first.start() - _FOUND_CHARS_MAX // 3, 0) if first else 0
+        end = start + _FOUND_CHARS_MAX
+        parts = map(escape, pattern.split("…" * (start > 0) + line[start:end] + "…" * (end < len(line))))
+        html = "".join(f"<b>{part}</b>" if at % 2 else part for at, part in enumerate(parts))
+        files.setdefault(found[1], []).append((int(found[2]), Markup(revealed(html))))
+    return files
+
+
 FILTERS: Final = {
     "decoded": decoded,
     "diff_files": diff_files,
     "is_guessed": is_guessed,
+    "matches": matches,
     "shell": shlex.quote,
 }

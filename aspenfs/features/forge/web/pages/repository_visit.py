@@ -33,7 +33,9 @@ class RepositoryVisit:
 
     def __init__(self, visit: Visit, visitor: Visitor, repository: Repository, rest: bytes) -> None:
         self.visit, self.visitor, self.repository, self.rest = visit, visitor, repository, rest
-        self.history = GitHistory(repository, visitor.service.host.git)
+        host = visitor.service.host
+        self.git = host.anonymous_page_git if visitor.is_anonymous else host.page_git
+        self.history = GitHistory(repository, self.git)
         self.tracker = visitor.service.forge.tracker(repository)
         self.base = f"/forge/{quote(repository.settings.name)}/-"
 

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
-from aspenfs.features.forge.web.pages import commits, files, items
+from aspenfs.features.forge.web.pages import archives, commits, files, items, search
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page
@@ -27,6 +27,8 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
     b"tree": files.tree,
     b"blame": files.blame,
     b"raw": files.raw,
+    b"archive": archives.archive,
+    b"search": search.search,
     b"log": commits.log,
     b"commit": commits.commit,
     b"compare": commits.compare,

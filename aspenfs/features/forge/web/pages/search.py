@@ -1,0 +1,58 @@
+"""The web page that searches the files of a commit for a text, by `git grep`."""
+
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.forge.web.pages.files import location_values
+from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit
+from aspenfs.features.site.web.visit import WebPage
+from aspenfs.limits import MIB
+
+SEARCH_S: Final = 10
+FOUND_LINES_MAX: Final = 500
+FOUND_BYTES_MAX: Final = MIB
+TEXT_CHARS_MAX: Final = 200
+# With threads, git writes each file's lines at once, so they are not lost when the time is up.
+_GREP: Final = ("grep", "--threads=2", "--fixed-strings", "-I", "--line-number", "--null")
+
+
+class _Enough(Exception):
+    """Raised to stop git when the page is full."""
+
+
+async def search(place: RepositoryVisit) -> WebPage:
+    """Shows the lines below a path that contain the query's `q`; with `case`, in the same case."""
+    if unborn := place.unborn("code"):
+        return unborn
+    at, text = await place.position(), place.visit.query.get("q", "")
+    await place.history.entry(at.commit, at.path)
+    values = await location_values(place, at)
+    if len(text) > TEXT_CHARS_MAX or "\n" in text or "\0" in text:
+        refusal = errors.InvalidArgument(f"search for one line of at most {TEXT_CHARS_MAX} characters")
+        return place.page("search.html", "code", found=None, **values).refused(refusal)
+    return place.page("search.html", "code", found=await _grep(place, at, text) if text else None, **values)
+
+
+async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, Any]:
+    """Returns git's output, and `cut`: why it is incomplete ("size" or "time"), or empty."""
+    kept, lines, cut = bytearray(), 0, "size"
+
+    async def keep(data: bytes) -> None:
+        nonlocal lines
+        kept.extend(data)
+        lines += data.count(b"\n")
+        if lines > FOUND_LINES_MAX or len(kept) > FOUND_BYTES_MAX:
+            raise _Enough
+
+    case = [] if place.visit.query.get("case") else ["--ignore-case"]
+    arguments: list[str | bytes] = [*_GREP, *case, "-e", text.encode(), at.commit.id, "--", at.path or b"."]
+    try:
+        with suppress(_Enough):
+            code, stderr = await place.git.scan(place.repository, arguments, keep, SEARCH_S)
+            if code not in (0, 1):
+                raise errors.Unavailable(f"git grep failed: {stderr.strip()[:200]!r}")
+            cut = ""
+    except errors.Busy:
+        cut = "time"
+    return {"output": bytes(kept), "cut": cut, "lines_max": FOUND_LINES_MAX, "time_s": SEARCH_S}
