@@ -1,6 +1,7 @@
 """The entry points of the programs, and the `aspen` commands that manage nodes and clusters.
 
-`aspen.py` holds the table of commands; most other modules implement the command that they are named after.
+`start.py` starts `aspen`, and `aspen.py` holds its table of commands. Most other modules implement the
+command that they are named after.
 `mount.py` is `mount.aspen`, and `daemon.py` starts the daemon. A feature's commands are in its own `cli/`
 folder, and the code that all commands share is in `console/`.
 """

@@ -8,8 +8,8 @@ import contextlib
 import os
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from aspenfs import errors
 
@@ -21,8 +21,7 @@ ROOT_USERS_DIR = Path("/run/aspenfs-users")
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of unix(7), less its final NUL
 
 
-@dataclass(frozen=True, slots=True)
-class StateDirectory:
+class StateDirectory(NamedTuple):
     """The paths in one node's state directory. Only one daemon at a time may use the directory."""
 
     path: Path

@@ -12,6 +12,7 @@ from aspenfs.console.options import json_option
 from aspenfs.features.topics.core.model import NUMBER_MAX
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
+WORKERS_MAX: Final = 64  # each is a thread with a connection to the control socket
 
 
 class NumberType(click.ParamType[int]):

@@ -18,7 +18,6 @@ from aspenfs.console.options import json_option
 from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.topics.cli import input, messages, options
-from aspenfs.features.topics.cli import workers as topic_workers
 from aspenfs.features.topics.cli.input import InputRecord
 from aspenfs.features.topics.core import model
 
@@ -247,7 +246,7 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 @click.option("--exec", "command", metavar="COMMAND", help="Run this shell command for each message.")
 @click.option(
     "--workers",
-    type=click.IntRange(1, topic_workers.WORKERS_MAX),
+    type=click.IntRange(1, options.WORKERS_MAX),
     default=1,
     metavar="N",
     help="Run so many commands at once.",
@@ -308,6 +307,8 @@ def consume(
     print_message = messages.printer(**form)
     with failures(), settings.client() as client:
         if group is not None:
+            from aspenfs.features.topics.cli import workers as topic_workers  # slow to import
+
             job = topic_workers.ConsumeJob(
                 name, group, command, print_message, retry_delay, count or 0, follow
             )

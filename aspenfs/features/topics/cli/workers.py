@@ -22,7 +22,6 @@ from aspenfs.features.topics.cli.messages import note, payload_of, place
 from aspenfs.features.topics.cli.supervisor import CommandSupervisor
 from aspenfs.features.topics.core import model
 
-WORKERS_MAX: Final = 64  # each is a thread with a connection to the control socket
 _PRINTED_AT_ONCE: Final = 100
 _BACKOFF_MAX: Final = 64  # times the first delay
 _CANNOT_RUN: Final = (126, 127)  # of the shell; every message would fail in the same way

@@ -49,9 +49,9 @@ class Shell:
     def json(self, *arguments: str, stdin: bytes = b"", code: int = 0) -> Any:
         return [json.loads(line) for line in self.out(*arguments, stdin=stdin, code=code).splitlines()]
 
-    def process(self, *arguments: str | bytes, **options: Any) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-c", "from aspenfs.cli.aspen import main; main()"]
-        environment = os.environ | {"ASPEN_STATE_DIR": str(self.directory)}
+    def process(self, *arguments: str | bytes, variables=(), **options: Any) -> "subprocess.Popen[bytes]":
+        command = [sys.executable, "-c", "from aspenfs.cli.start import main; main()"]
+        environment = os.environ | {"ASPEN_STATE_DIR": str(self.directory)} | dict(variables)
         return subprocess.Popen(
             [*command, *arguments], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options
         )
@@ -554,12 +554,26 @@ def test_a_key_is_the_very_bytes_of_the_command_line(shell: Shell) -> None:
     assert get.communicate(timeout=DEADLINE_SECONDS) == (b"\xfe", b"")
 
 
-def test_get_imports_nothing_heavy() -> None:
+def test_short_commands_import_nothing_heavy() -> None:
     script = (
         "import sys; from aspenfs.cli.aspen import aspen; import aspenfs.features.kv.cli.kv\n"
+        "import aspenfs.cli.status, aspenfs.features.topics.cli.topic\n"
         "print([name for name in ('trio', 'lmdb', 'pyfuse3', 'rich', 'asyncio') if name in sys.modules])"
     )
     assert subprocess.check_output([sys.executable, "-c", script]) == b"[]\n"
+
+
+def test_a_short_value_goes_into_a_pipe_without_click_and_all_else_as_usual(shell: Shell) -> None:
+    values = {"short": b"\xff\n", "long": b"x" * 5000, "pasted\r": b"1"}
+    for key, value in values.items():
+        shell("kv", "put", key, "-", stdin=value)
+    got = {key: shell.process("kv", "get", key, variables={"PYTHONPROFILEIMPORTTIME": "1"}) for key in values}
+    for key, process in got.items():
+        value, imports = process.communicate(timeout=DEADLINE_SECONDS)
+        assert (value, b" click\n" in imports) == (values[key], key != "short")
+    missing = shell.process("kv", "get", "missing")
+    assert b"no such key" in missing.communicate(timeout=DEADLINE_SECONDS)[1]
+    assert missing.returncode == MISSING
 
 
 def test_ls_ends_quietly_when_its_reader_goes(shell: Shell) -> None:
