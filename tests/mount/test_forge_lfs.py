@@ -1,6 +1,9 @@
 """Stock git-lfs over HTTPS and by path, and its objects in views, snapshots, imports, mirrors and backups."""
 
+import io
 import os
+import tarfile
+import zipfile
 from collections.abc import Iterator
 from contextlib import closing
 from hashlib import sha256
@@ -80,6 +83,21 @@ def test_a_clone_a_view_and_a_page_have_the_content(scene: Scene, tmp_path: Path
     assert (tmp_path / "clone/large.bin").read_bytes() == CONTENT
     assert (scene.forge / scene.name / "HEAD/large.bin").read_bytes() == CONTENT
     assert scene.server.call("forge.show", name=scene.name)["lfs_bytes"] == LARGE.size
+
+    def page(path):
+        address = f"{scene.server.url(scene.name).removesuffix('.git')}/-/{path}"
+        options = {"auth": ("", scene.tokens["cy"]), "verify": scene.server.certificate, "timeout": 60}
+        return requests.get(address, **options).content
+
+    assert b"In LFS" in page("tree/main/large.bin")
+    assert page("raw/main/large.bin") == CONTENT
+    with (
+        tarfile.open(fileobj=io.BytesIO(page("archive/main.tar.gz"))) as packed,
+        zipfile.ZipFile(io.BytesIO(page("archive/main.zip"))) as zipped,
+    ):
+        for name in (".gitattributes", "large.bin"):
+            path = f"{Path(scene.name).name}-main/{name}"
+            assert packed.extractfile(path).read() == zipped.read(path) == (scene.work / name).read_bytes()
 
 
 def test_objects_are_verified_and_only_for_users_of_their_repository(scene: Scene) -> None:

@@ -1,9 +1,19 @@
-"""Streams the files of a commit as tar.gz or zip, at the client's pace and in constant memory."""
+"""Streams the files of a commit as tar.gz or zip, at the client's pace and in constant memory.
+
+`git archive` makes the archive. If the repository has LFS objects, `archive_process.py` puts them in place of
+their pointers.
+"""
 
 import logging
+import os
 import re
+import signal
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -12,11 +22,13 @@ from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
 from aspenfs.features.forge.core.history import Commit
-from aspenfs.features.forge.service.git_process import Sink, stream_git
+from aspenfs.features.forge.service.git_process import LONG_S, Sink, plain_environment, stream_git
 from aspenfs.features.forge.service.page_git import NICENESS
-from aspenfs.features.forge.web.pages.files import INERT
+from aspenfs.features.forge.web.pages import archive_process
+from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.features.site.web.visit import status_of
+from aspenfs.host import installation_guard
 
 log = logging.getLogger(__name__)
 
@@ -38,9 +50,71 @@ async def archive(place: RepositoryVisit) -> Response:
 async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str, sink: Sink) -> None:
     arguments = ["archive", f"--prefix={prefix}", commit.id.decode()]
     async with place.git.copy_for_archive(place.repository) as path:
-        code, cause = await stream_git(path, [*arguments, f"--format={form}"], sink, niceness=NICENESS)
+        if place.repository.lfs.oids(limit=1):
+            code, cause = await _write_with_lfs(place, commit, path, [form, *arguments], sink), ""
+        else:
+            code, cause = await stream_git(path, [*arguments, f"--format={form}"], sink, niceness=NICENESS)
     if code:
         raise errors.Unavailable(f"git archive failed: {cause.strip()[:200] or code}")
+
+
+async def _write_with_lfs(
+    place: RepositoryVisit, commit: Commit, path: Path, arguments: list[str], sink: Sink
+) -> int:
+    """Runs `archive_process.py`, and answers its requests. Returns its exit code."""
+    installation_guard.check()
+    try:
+        process = await trio.lowlevel.open_process(
+            [sys.executable, "-I", archive_process.__file__, str(NICENESS), *arguments],
+            cwd=path,
+            env=plain_environment(path),
+            process_group=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        )
+    except OSError as error:
+        raise errors.Overloaded(f"this host cannot start a process: {error.strerror}") from None
+    assert process.stdio is not None
+    try:
+        with trio.move_on_after(LONG_S):
+            async with trio.open_nursery() as nursery:
+                while head := await _receive(process.stdio, archive_process.FRAME.size):
+                    is_request, size = archive_process.FRAME.unpack(head)
+                    data = await _receive(process.stdio, size)
+                    if is_request:  # the process writes while it reads the object
+                        nursery.start_soon(_send_object, place, commit, data, process.stdio)
+                    else:
+                        await sink(data)
+            return await process.wait()
+        return 1
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+    finally:
+        with trio.CancelScope(shield=True):
+            if process.returncode is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                await process.wait()
+            await process.stdio.aclose()
+
+
+async def _receive(stream: trio.abc.ReceiveStream, size: int) -> bytes:
+    """Returns `size` bytes, or none if the stream ends before."""
+    data = b""
+    while len(data) < size:
+        if not (piece := await stream.receive_some(size - len(data))):
+            return b""
+        data += piece
+    return data
+
+
+async def _send_object(place: RepositoryVisit, commit: Commit, path: bytes, to: trio.abc.SendStream) -> None:
+    reader = await place.history.lfs_object(await place.history.entry(commit, path))
+    with suppress(trio.BrokenResourceError):  # the process has ended, and its exit code says so
+        await to.send_all(archive_process.SIZE.pack(-1 if reader is None else reader.size))
+        if reader is not None:
+            for offset in range(0, reader.size, PIECE_BYTES):
+                await to.send_all(await reader.read(offset, min(PIECE_BYTES, reader.size - offset)))
 
 
 class _Stream(Response):

@@ -134,11 +134,13 @@ async def _readme(
     return None
 
 
-async def _file(place: RepositoryVisit, entry: GitTreeEntry) -> dict[str, Any]:
+async def _file(place: RepositoryVisit, entry: GitTreeEntry, *, with_lfs: bool = True) -> dict[str, Any]:
     """Returns the template values for a file. `content` is None if the file is too large to show."""
-    size, content = 0, None
-    if not entry.is_submodule and (size := await place.history.size(entry.id)) <= SHOWN_BYTES_MAX:
-        content = await (await place.history.open(entry.id)).read(0, size)
+    size, content, large = 0, None, await place.history.lfs_object(entry) if with_lfs else None
+    if not entry.is_submodule:
+        size = large.size if large else await place.history.size(entry.id)
+    if not entry.is_submodule and size <= SHOWN_BYTES_MAX:
+        content = await (large or await place.history.open(entry.id)).read(0, size)
         if content.count(b"\n") > SHOWN_LINES_MAX:
             content = None
     return {
@@ -146,6 +148,7 @@ async def _file(place: RepositoryVisit, entry: GitTreeEntry) -> dict[str, Any]:
         "id": entry.id.decode(),
         "kind": _kind(entry),
         "size": size,
+        "is_lfs": large is not None,
         "content": content,
         "is_image": _image_type(entry) is not None,
         "is_markdown": entry.name.lower().endswith((b".md", b".markdown")) and not entry.is_link,
@@ -162,7 +165,7 @@ async def _blob(place: RepositoryVisit) -> tuple[CommitPath, GitTreeEntry]:
 
 async def blame(place: RepositoryVisit) -> WebPage:
     at, entry = await _blob(place)
-    file = await _file(place, entry)
+    file = await _file(place, entry, with_lfs=False)
     lines = await place.history.blame(at.commit, at.path) if file["content"] else []
     commits = {}
     for identity in {line.commit for line in lines}:
@@ -179,7 +182,7 @@ async def raw(place: RepositoryVisit) -> Response:
     would execute.
     """
     _, entry = await _blob(place)
-    reader = await place.history.open(entry.id)
+    reader = await place.history.open_file(entry)
     kind, disposition = _image_type(entry), "inline"
     if kind == _SVG and place.visit.request.headers.get("sec-fetch-dest") != "image":
         kind = None  # only within <img> does a browser run none of its scripts
