@@ -86,13 +86,15 @@ class GlobalOptions:
                 found = []
         return [GlobalOptions(str(directory.path), self.timeout_s) for directory in found] or [self]
 
+    @property
+    def socket_path(self) -> str:
+        if not self.is_for_users:
+            return str(self.directory.control_socket)
+        with failures():
+            return str(choose_socket(os.environ, os.geteuid(), self._state_dir))
+
     def client(self, **options: Any) -> ControlClient:
-        if self.is_for_users:
-            with failures():
-                path = choose_socket(os.environ, os.geteuid(), self._state_dir)
-        else:
-            path = self.directory.control_socket
-        return ControlClient(str(path), **{"timeout_s": self.timeout_s, **options})
+        return ControlClient(self.socket_path, **{"timeout_s": self.timeout_s, **options})
 
 
 def _add_state_dir_option(command: click.Command) -> None:

@@ -243,7 +243,7 @@ def test_a_person_logs_in_by_password_and_in_a_browser(server, host, issuer):
     assert "ann" in json.loads(host.aspen(*login, "--user", "ann", "--json", stdin=b" two words \n"))["name"]
     for words in ("link ann userpass:annn", "unlink userpass:annn", "link ann userpass:Ann", "disable ann"):
         server.mount.aspen("identity", *words.split())
-    assert "invalid username" in host.refused(*login, "--user", "Ann", stdin=b" two words \n")
+    assert "is disabled" in host.refused(*login, "--user", "Ann", stdin=b" two words \n")
 
     port = str(free_port())
     back = [f"http://localhost:{port}/oidc/callback"]

@@ -55,17 +55,18 @@ def _service(resources: Resources, tree: ForgeTree) -> ForgeService:
 
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
     from aspenfs.features.forge.service.rpc import forge_commands
+    from aspenfs.features.forge.service.self_service import with_self_service
     from aspenfs.features.forge.service.tracker_rpc import tracker_commands
 
     service = _service(resources, tree)
-    return {**forge_commands(service), **tracker_commands(service)}
+    return with_self_service(service, {**forge_commands(service), **tracker_commands(service)})
 
 
 def _routes(resources: Resources, tree: ForgeTree) -> Sequence[BaseRoute]:
-    from aspenfs.features.forge.web import pages, smart
+    from aspenfs.features.forge.web import api, pages, smart
 
     service = _service(resources, tree)
-    return [*smart.routes(service), *pages.routes(service)]
+    return [*smart.routes(service), *api.routes(service), *pages.routes(service)]
 
 
 async def _run(resources: Resources, tree: ForgeTree) -> None:
@@ -108,6 +109,11 @@ FEATURE: Final = Feature(
     events=_events,
     chunks={KEYSPACE: chunks_of},
     commands={
+        "account": (
+            "aspenfs.features.forge.cli.account",
+            "account",
+            "Your name for merges, SSH keys and tokens.",
+        ),
         "forge": ("aspenfs.features.forge.cli.forge", "forge", "Git repositories: create, list, import."),
         "issue": (
             "aspenfs.features.forge.cli.issue",

@@ -19,6 +19,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
+from aspenfs.features.forge.cli.transport import clone_address, request
 
 LONG_S: Final = 24 * 3_600.0  # for work on all objects
 COMMANDS: Final = {
@@ -137,11 +138,11 @@ def given_options(**values: Any) -> dict[str, Any]:
 @click.pass_obj
 def create(settings: GlobalOptions, /, name: str, as_json: bool, **given: Any) -> None:
     """Make the empty repository NAME, such as demo or team/demo."""
-    made = ask(settings, "create", name=name, **given_options(**given))
+    made = request(settings, "forge.create", name=name, **given_options(**given))
     if as_json:
         print_json(made)
     else:
-        click.echo(path_of(settings, made["name"]))
+        click.echo(clone_address(settings, made["name"]))
 
 
 @click.command("list")
@@ -150,7 +151,7 @@ def create(settings: GlobalOptions, /, name: str, as_json: bool, **given: Any) -
 @click.pass_obj
 def list_(settings: GlobalOptions, folder: str, as_json: bool) -> None:
     """List repositories, all or those below FOLDER."""
-    found = ask(settings, "list", folder=folder.strip("/"))
+    found = request(settings, "forge.list", folder=folder.strip("/"))
     if as_json:
         print_json(found)
         return
@@ -173,7 +174,7 @@ def list_(settings: GlobalOptions, folder: str, as_json: bool) -> None:
 @click.pass_obj
 def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     """Show what the repository NAME has, and who may do what."""
-    found = ask(settings, "show", name=name)
+    found = request(settings, "forge.show", name=name)
     if as_json:
         print_json(found)
     else:
@@ -182,7 +183,7 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
 
 def _print(settings: GlobalOptions, found: Mapping[str, Any]) -> None:
     lines = {
-        "path": path_of(settings, found["name"]),
+        "path": clone_address(settings, found["name"]),
         "description": found["description"] or "-",
         "default branch": found["branch"],
         "refs": f"{found['branches']} branches, {found['tags']} tags",
@@ -264,7 +265,7 @@ def set_(
     """Change settings of the repository NAME."""
     wanted = given_options(**given)
     if protect or unprotect:
-        rules = ask(settings, "show", name=name)["rules"]
+        rules = request(settings, "forge.show", name=name)["rules"]
         for branch in unprotect:
             kept = [rule for rule in rules if rule["refs"] != f"refs/heads/{branch}"]
             if kept == rules:
@@ -278,7 +279,7 @@ def set_(
             rule = next(rule for rule in rules if rule["refs"] == refs)  # its approvals and checks stay
             rule.update(who=who.split(",") if who else [], fast_forward=True)
         wanted["rules"] = rules
-    found = ask(settings, "set", name=name, **wanted)
+    found = request(settings, "forge.set", name=name, **wanted)
     if as_json:
         print_json(found)
     else:
@@ -291,8 +292,8 @@ def set_(
 @click.pass_obj
 def rename(settings: GlobalOptions, name: str, new_name: str) -> None:
     """Call the repository NAME NEW_NAME. Its URLs work until NAME is taken again; its path does not."""
-    ask(settings, "rename", name=name, new_name=new_name)
-    click.echo(path_of(settings, new_name))
+    request(settings, "forge.rename", name=name, new_name=new_name)
+    click.echo(clone_address(settings, new_name))
 
 
 @click.command("delete")
@@ -301,13 +302,13 @@ def rename(settings: GlobalOptions, name: str, new_name: str) -> None:
 @click.pass_obj
 def delete(settings: GlobalOptions, name: str, yes: bool) -> None:
     """Delete the repository NAME with all its history, on all hosts."""
-    found = ask(settings, "show", name=name)
+    found = request(settings, "forge.show", name=name)
     if not yes:
         click.confirm(
             f"{found['name']}: {found['branches']} branches, {format_size(found['bytes'])}. Delete it?",
             abort=True,
         )
-    ask_patiently(settings, "delete", name=name)
+    request(settings, "forge.delete", wait_s=LONG_S, name=name)
 
 
 @click.command("gc")

@@ -8,6 +8,7 @@ import click
 from aspenfs.console.output import local_time, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository, read_text, safe
+from aspenfs.features.forge.cli.transport import request, uses_own_node
 
 
 @click.command(
@@ -24,7 +25,11 @@ def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
 
     A rule has refs (a pattern), and any of: who, fast_forward, approvals, reviewers, checks.
     """
-    found = asking.ask("policy", text=None if file is None else read_text(file)).result
+    text = None if file is None else read_text(file)
+    if asking.user or uses_own_node(asking.settings):
+        found = asking.ask("policy", text=text).result
+    else:
+        found = request(asking.settings, "forge.policy", name=asking.name, text=text)
     if asking.as_json:
         print_json(found["policy"])
     else:

@@ -4,9 +4,9 @@ It writes a policy and a token role that assigns the name, as `aspen secrets wri
 """
 
 import hashlib
+import json
 import re
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
 from typing import Final
 
 import click
@@ -14,12 +14,11 @@ import click
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
-from aspenfs.features.forge.core.names import check_repository
+from aspenfs.features.forge.core.scopes import capabilities
 from aspenfs.features.secrets.cli.secrets import ask
 from aspenfs.features.secrets.core.fields import show_duration
 
 _NAME: Final = re.compile(r"(?!(root|anonymous|\d+)$)[a-z0-9_][a-z0-9_.@-]{0,99}")
-_READ, _UPDATE = "read", "update"
 
 
 @click.command(
@@ -84,21 +83,5 @@ def token(
 
 
 def _policy(reads: Sequence[str], writes: Sequence[str], checks: Sequence[str]) -> str:
-    grants = [(f"forge/{_pattern(one)}", _READ) for one in (*reads, *writes, *checks)]
-    grants += [(f"forge/{_pattern(one)}", _UPDATE) for one in writes]
-    grants += [(f"forge-checks/{_pattern(one)}", _UPDATE) for one in checks]
-    lines = []
-    for path in sorted({path for path, _ in grants}):
-        # Only the narrowest rule counts, so it repeats what the wider ones allow.
-        words = {f'"{word}"' for wide, word in grants if fnmatchcase(path, wide)}
-        lines.append(f'path "{path}" {{ capabilities = [{", ".join(sorted(words))}] }}\n')
-    return "".join(lines)
-
-
-def _pattern(given: str) -> str:
-    """Validates `*`, `FOLDER/*` or a repository name for a policy path. Raises InvalidArgument if it is
-    invalid.
-    """
-    if given == "*":
-        return given
-    return check_repository(given[:-2]) + "/*" if given.endswith("/*") else check_repository(given)
+    rules = capabilities(reads, writes, checks).items()
+    return "".join(f'path "{path}" {{ capabilities = {json.dumps(words)} }}\n' for path, words in rules)

@@ -10,7 +10,7 @@ from aspenfs.features.forge.core.policy import ROLES, SETTINGS_BYTES_MAX, Reposi
 
 FILE_BYTES_MAX: Final = 4 * SETTINGS_BYTES_MAX
 FIELDS: Final = (*ROLES, "rules")
-_MEANINGS: Final = {
+MEANINGS: Final = {
     "readers": "clone, open issues, comment",
     "contributors": "also push to refs/for/<branch>",
     "writers": "also push, merge, label",
@@ -27,7 +27,7 @@ _EXAMPLE: Final = """
 
 def render(settings: RepositorySettings) -> str:
     lines = ['# People are "user", "@group", or "*" for everybody.']
-    lines += [f"{role} = {_value(getattr(settings, role))}  # {_MEANINGS[role]}" for role in ROLES]
+    lines += [f"{role} = {_value(getattr(settings, role))}  # {MEANINGS[role]}" for role in ROLES]
     for rule in settings.rules:
         lines += ["", "[[rules]]"]
         lines += [f"{name} = {_value(value)}" for name, value in asdict(rule).items() if value]

@@ -31,6 +31,7 @@ class Principal(NamedTuple):
     host: str = ""
     token: str = ""  # the accessor of the token of a client by HTTP, whose `uid` is NO_UID
     person: str = ""  # the one of `names` that is its entity's
+    signature: tuple[str, str] = ("", "")  # the name and the address that it has set for its commits
 
     @property
     def name(self) -> str:

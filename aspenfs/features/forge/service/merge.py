@@ -38,7 +38,8 @@ class GitMerger:
     ) -> str:
         async with self._turns.take(), self._host.git.of(repository) as path:
             tree = await _merged_tree(path, tip, head)
-            name, email = who.name, f"{who.name}@{who.host or 'aspen'}"
+            name, email = who.signature
+            name, email = name or who.name, email or f"{who.name}@{who.host or 'aspen'}"
             people = {"GIT_COMMITTER_NAME": name, "GIT_COMMITTER_EMAIL": email}
             if squash:
                 author = await _git(path, "log", "-1", "--format=%<(200,trunc)%an%x00%<(200,trunc)%ae", head)

@@ -71,6 +71,7 @@ class PrincipalResolver:
             return user._replace(names=frozenset())
         groups = index.group_names(entity, (name[1:] for name in user.names if name.startswith("@")))
         names, name = user.names | {f"@{group}" for group in groups}, index.name_of(entity).lower()
+        user = user._replace(signature=index.signature_of(entity))
         if not name or (user.is_named and name == generated_name("entity", entity)):
             return user._replace(names=names)
         if (namesake := find_account(name)) is not None and namesake.uid != user.uid:

@@ -16,9 +16,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
+from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.secrets.core.auth.userpass import PasswordUsers
 from aspenfs.features.secrets.core.identity.people import People
 from aspenfs.features.secrets.core.request import CallerIdentity, Person, SecretsOperation
@@ -31,8 +33,7 @@ if TYPE_CHECKING:
 
 POLICY_GROUP: Final = "@policy:"  # and a policy's name: all tokens that have it
 _TOKEN_PREFIXES: Final = ("hvs.", "hvb.")  # an expired token must not count as a wrong password
-_PATH: Final = "forge"
-_CHECKS_PATH: Final = "forge-checks"
+_PATH: Final = scopes.PATH
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,28 @@ class Visitor:
         """Returns whether the client has a name and may update the repository, as `author` requires."""
         return self.is_named and self.allows(SecretsOperation.UPDATE, _path(repository))
 
+    def may_manage(
+        self, repository: Repository, operation: SecretsOperation = SecretsOperation.UPDATE
+    ) -> bool:
+        """Returns whether the client is an admin whose policies allow `operation` with `sudo`."""
+        return (
+            self.authorizer is not None
+            and repository.settings.may_administer(self.who)
+            and self.authorizer.may_sudo(operation, _path(repository))
+        )
+
+    def folders(self) -> list[str]:
+        """Returns how the names of repositories may begin that the client's policies let it create."""
+        paths = self.authorizer.sudo_paths(SecretsOperation.CREATE) if self.authorizer else []
+        names = (
+            path.removeprefix(f"{_PATH}/") for path in paths if path == "*" or path.startswith(f"{_PATH}/")
+        )
+        return sorted({name[:-1] if name.endswith("*") and "+" not in name else "" for name in names})
+
+    def requester(self, credentials: CallerCredentials) -> Requester:
+        """Returns the client as the caller of self-service methods; `credentials` have identified it."""
+        return Requester(self.service, self.who, credentials, self.may_read)
+
     def find(self, name: str) -> Repository:
         """Returns a repository that the client may read, also by a name that it had before a rename.
 
@@ -103,7 +126,7 @@ class Visitor:
         Besides what `changer` accepts, `update` on `forge-checks/<repo>` suffices, for tokens that must not
         push.
         """
-        path = f"{_CHECKS_PATH}/{repository.settings.name}"
+        path = f"{scopes.CHECKS_PATH}/{repository.settings.name}"
         return self.who if self.allows(SecretsOperation.UPDATE, path) else self.changer(repository)
 
     def author(self, repository: Repository) -> Principal:
@@ -224,7 +247,7 @@ async def _admitted(service: ForgeService, authorizer: Authorizer, accessor: str
         return Visitor(service, ROOT_USER._replace(host=host, token=accessor), authorizer)
     own, person = await _holder(service, identity), identity.person
     policies = (POLICY_GROUP + policy for policy in (*identity.policies, *person.policies))
-    who = Principal(NO_UID, own.names.union(["*"], policies), host, accessor, own.person)
+    who = Principal(NO_UID, own.names.union(["*"], policies), host, accessor, own.person, own.signature)
     return Visitor(service, who, authorizer)
 
 

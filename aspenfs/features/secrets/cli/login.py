@@ -214,6 +214,16 @@ def logout(settings: GlobalOptions, address: str | None, local: bool) -> None:
     click.echo(f"logged out of {known.address}")
 
 
+def _why_refused(known: SavedLogin, timeout_s: float) -> Failure:
+    """Returns why the forge has refused a token. Another login would not help a disabled identity."""
+    try:
+        remote.send(known, timeout_s, "read", _LOOKUP)
+    except Failure as failure:
+        if "identity is disabled" in failure.message:
+            return failure
+    return remote.ended(known)
+
+
 @click.command("git-credential")
 @click.argument("action")
 @click.pass_obj
@@ -228,7 +238,7 @@ def git_credential(settings: GlobalOptions, action: str) -> None:
     except (KeyError, Failure):
         return
     if action == "erase" and asked.get("password") == known.token:  # the forge has refused it
-        remote.ended(known).show()
+        _why_refused(known, settings.timeout_s).show()
     elif action == "get":
         try:
             known = remote.renewed(known, settings.timeout_s)

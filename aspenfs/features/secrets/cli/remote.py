@@ -35,10 +35,15 @@ def ended(login: SavedLogin) -> Failure:
 
 
 def send(
-    login: SavedLogin, timeout_s: float, operation: str, path: str, data: Mapping[str, Any] | None = None
+    login: SavedLogin,
+    timeout_s: float,
+    operation: str,
+    path: str,
+    data: Mapping[str, Any] | None = None,
+    prefix: str = "/v1",
 ) -> dict[str, Any]:
     """Sends one request, and returns the fields of its `SecretsResponse`. Raises Failure."""
-    target, body = f"/v1/{quote(path.strip('/'))}", None
+    target, body = f"{prefix}/{quote(path.strip('/'))}", None
     if operation == "update":
         body = json.dumps(data or {}).encode()
     elif data:

@@ -120,14 +120,19 @@ def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, An
 
 
 def _may_use_login(settings: GlobalOptions) -> bool:
-    """Whether the running command goes to the address of a login. It never does so in place of a node of the
-    user's that is merely stopped, since the login may be at another cluster.
-    """
+    """Whether the running command is one of `aspen secrets` that goes to the address of a login."""
     context = click.get_current_context(silent=True)
     if context is None or context.command_path.split()[1:2] != ["secrets"]:
         return False
-    is_named = context.find_root().get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
-    if is_named or context.command_path.split()[2] in _OF_THIS_HOST:
+    return context.command_path.split()[2] not in _OF_THIS_HOST and prefers_login(settings)
+
+
+def prefers_login(settings: GlobalOptions) -> bool:
+    """Whether a command goes to the address of a login. It never does so in place of a node of the user's
+    that is merely stopped, since the login may be at another cluster.
+    """
+    root = click.get_current_context().find_root()
+    if root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE:
         return False
     if os.environ.get(ADDRESS_VARIABLE):
         return True

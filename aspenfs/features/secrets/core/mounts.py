@@ -243,8 +243,6 @@ def _check_config(mount: EngineMount, changed: Mapping[str, Any]) -> None:
     """Raises InvalidArgument if the settings in `changed` contradict the mount's others, or could have no
     effect.
     """
-    if mount.type == "identity":
-        raise errors.InvalidArgument("identity/ has nothing to tune")
     default_s, tuning = mount.config.get("default_lease_ttl") or 0, mount.tuning
     if changed.keys() & {"default_lease_ttl", "max_lease_ttl"} and default_s > tuning.bound_s > 0:
         raise errors.InvalidArgument(

@@ -64,7 +64,8 @@ class CallerIdentity:
     token, if any, and `metadata` is that token's. `shown` is the token as it was presented, for paths that
     take it as an argument or return it. `remote` is the address of a network client. `certificates` is the
     chain that it has shown in TLS, as DER with its own first. `policies` are the token's or the user's
-    own, which it can pass on; those of `person` count too.
+    own, which it can pass on; those of `person` count too. `scope` and `maker_policies` narrow a
+    personal token.
     """
 
     name: str
@@ -80,6 +81,8 @@ class CallerIdentity:
     remote: str = ""
     certificates: Sequence[bytes] = field(default=(), repr=False)
     person: Person = NOBODY
+    scope: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    maker_policies: Sequence[str] = ()
 
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))

@@ -395,6 +395,13 @@ class Authorizer:
     def may(self, operation: SecretsOperation, path: str, data: JSON | None = None) -> bool:
         return self._acl.allows(operation, path, _as_known(operation, data))
 
+    def may_sudo(self, operation: SecretsOperation, path: str) -> bool:
+        """Whether one rule allows both the operation and `sudo`."""
+        return self._acl.allows(operation, path, sudo=True)
+
+    def sudo_paths(self, operation: SecretsOperation) -> list[str]:
+        return self._acl.sudo_paths(operation)
+
     def may_freely(self, operation: SecretsOperation, path: str) -> bool:
         return self._acl.allows_freely(operation, path)
 

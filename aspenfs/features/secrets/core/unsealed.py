@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.auth.leases import LeaseHolder, SecretLeases
 from aspenfs.features.secrets.core.auth.logins import Logins
 from aspenfs.features.secrets.core.auth.method import Fetch, MethodContext, no_fetch
 from aspenfs.features.secrets.core.auth.methods import METHODS
+from aspenfs.features.secrets.core.auth.personal_tokens import PersonalTokens
 from aspenfs.features.secrets.core.auth.policy_store import PolicyStore
 from aspenfs.features.secrets.core.auth.token_rows import ROOT_PATH, Token
 from aspenfs.features.secrets.core.auth.tokens import Tokens
@@ -114,6 +115,7 @@ class UnsealedCore:
             login_terms=self._login_terms,
             person_of=self.people.of_token,
         )
+        self.personal_tokens = PersonalTokens(self.tokens, self.tuning)
         self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
         self.leases = SecretLeases(self.storage_of(LEASES), clock, entropy, self)
         self.mounts = MountTable(

@@ -16,7 +16,7 @@ from starlette.exceptions import HTTPException
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import JSON, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, SecretsCore
+from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
 from aspenfs.features.secrets.web import envelope, vault
 from aspenfs.limits import HTTP_LINGER_S, HTTP_SEND_BYTES
 from aspenfs.web.json_body import BodyReader, parse
@@ -79,6 +79,11 @@ class ApiExchange:
         self._unsent = bytearray()
         self._is_begun = self._is_sending = self._is_ended = False
 
+    @property
+    def credentials(self) -> CallerCredentials:
+        """What the client presents; nothing of it is checked yet."""
+        return vault.credentials(self._scope, self.headers)
+
     def read(self, method: str, body: bytes) -> None:
         """Parses the request into `fields`. Raises InvalidArgument, TooLarge or HTTPException."""
         if self._scope["method"] != method:
@@ -93,7 +98,7 @@ class ApiExchange:
         self, operation: SecretsOperation, path: str, allows: Callable[[Authorizer], bool]
     ) -> Permit:
         """Checks and audits the caller, as `SecretsCore.permit` does."""
-        asked = vault.credentials(self._scope, self.headers), operation, path, allows
+        asked = self.credentials, operation, path, allows
         return Permit(
             await self._secrets.permit(*asked), lambda: self._secrets.permit(*asked, is_repeated=True)
         )

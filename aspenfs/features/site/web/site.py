@@ -21,6 +21,7 @@ from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.jwt.oidc import STATE_S
+from aspenfs.features.secrets.core.auth.tokens import DISABLED
 from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
 from aspenfs.features.site.web.logins import CALLBACK, PageLogins
 from aspenfs.features.site.web.renderers import RendererPool
@@ -63,7 +64,7 @@ Handler = Callable[[Visit], Awaitable[WebPage | Response]]
 
 class SiteSection(NamedTuple):
     """A feature's pages below /`name`. `package` has their templates and filters; `answer` must check the
-    token.
+    token. Without a `title` it is not in the menu.
 
     `identify`, of one section at most, serves the whole site. It waits for a barrier, checks a visit's token
     and sets the name of its holder. It raises AccessDenied or Sealed.
@@ -94,7 +95,7 @@ class Site:
 
     def _arrange(self, sections: Sequence[SiteSection]) -> None:
         self._sections = sections
-        self._renderers = RendererPool([section.package for section in sections])
+        self._renderers = RendererPool(list(dict.fromkeys(section.package for section in sections)))
         self._menu = [(section.name, section.title) for section in sections]
         self._handlers = {section.name.encode(): section.answer for section in sections}
         self._identify = next((section.identify for section in sections if section.identify), None)
@@ -233,7 +234,9 @@ class Site:
         is_sign_in = visit.path.partition(b"/")[0] == b"sign-in"
         if is_sign_in:
             after = visit.form.get("next") or visit.query.get("next", "/")
-        if "token" in visit.form:
+        if error is not None and str(error).endswith(DISABLED):
+            refusal = DISABLED
+        elif "token" in visit.form:
             refusal = "this token is not valid: it may be incomplete, expired or revoked"
         elif error is not None and is_sign_in:
             refusal = str(error)

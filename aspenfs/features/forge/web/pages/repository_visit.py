@@ -95,6 +95,7 @@ class RepositoryVisit:
             "default_branch": self.default_ref.removeprefix(HEADS),
             "open_counts": {kind: self.tracker.counts(kind)[OPEN] for kind in KINDS},
             "may_comment": may_comment,
+            "may_manage": visitor.may_manage(self.repository),
             "may_triage": may_comment and settings.may_write(visitor.who),
         }
         return WebPage(template, shared | values)

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
-from aspenfs.features.forge.web.pages import archives, commits, files, items, search
+from aspenfs.features.forge.web.pages import account, archives, commits, files, items, search, settings
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page
@@ -34,6 +34,7 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
     b"compare": commits.compare,
     b"branches": partial(commits.refs, HEADS),
     b"tags": partial(commits.refs, TAGS),
+    b"settings": settings.answer,
     b"issues": partial(items.answer, ISSUE),
     b"patches": partial(items.answer, PATCH),
 }
@@ -42,6 +43,11 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
 def add_to(site: Site, service: ForgeService) -> None:
     answer, identify = partial(_answer, service), partial(_identify, service)
     site.add(SiteSection("forge", "Repositories", "aspenfs.features.forge.web.pages", answer, identify))
+    site.add(SiteSection("account", "", "aspenfs.features.forge.web.pages", partial(_account, service)))
+
+
+async def _account(service: ForgeService, visit: Visit) -> WebPage | Response:
+    return await account.answer(visit, await _identify(service, visit))
 
 
 async def _identify(service: ForgeService, visit: Visit) -> authentication.Visitor:
@@ -53,6 +59,8 @@ async def _identify(service: ForgeService, visit: Visit) -> authentication.Visit
 
 async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     visitor = await _identify(service, visit)
+    if visit.path == b"forge/-/new":
+        return await settings.new_repository(visit, visitor)
     given, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
     if not given:
         return await _repositories(visit, visitor, "")
@@ -97,4 +105,4 @@ async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: s
         await trio.lowlevel.checkpoint()
     shown, has_more = found[(page - 1) * ROWS : page * ROWS], len(found) > page * ROWS
     values = {"folder": folder, "is_known": is_known, "found": shown, "page": page, "has_more": has_more}
-    return WebPage("repositories.html", values)
+    return WebPage("repositories.html", values | {"may_create": bool(visitor.folders())})

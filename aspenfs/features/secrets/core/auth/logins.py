@@ -13,7 +13,7 @@ from aspenfs.features.secrets.core.auth.failed_logins import FailedLogins
 from aspenfs.features.secrets.core.auth.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.token_rows import Token
-from aspenfs.features.secrets.core.auth.tokens import Tokens
+from aspenfs.features.secrets.core.auth.tokens import DISABLED, Tokens
 from aspenfs.features.secrets.core.identity.people import People
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
 from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsRequest, SecretsResponse
@@ -60,7 +60,8 @@ class Logins:
             person = await self._people.log_in(mount.accessor, login)
             entry.add(entity=person.name, entity_id=person.id)
             if person.is_disabled:
-                raise LoginRefusal("the identity is disabled")
+                entry.add(reason="the identity is disabled")
+                raise errors.InvalidArgument(DISABLED)  # only a caller with valid credentials learns it
             auth["identity"] = person.id
         wanted = SecretsResponse(auth=auth, warnings=login.warnings)
         response = await self._tokens.login(wanted, f"{mount.path}/{request.path}")

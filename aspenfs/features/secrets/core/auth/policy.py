@@ -5,7 +5,7 @@ whose first wildcard is furthest to the right, then one that does not end in '*'
 then the longer one. Rules of several policies for the same path are merged, and `deny` wins.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -187,6 +187,15 @@ class Acl:
             self.allows(SecretsOperation.CREATE, "/".join([path, *rest]), None) for rest in rests if rest
         )
 
+    def sudo_paths(self, operation: SecretsOperation) -> list[str]:
+        """Returns the sorted paths of the rules that have both the operation and `sudo`."""
+        bits = _BITS[operation] | SUDO
+        return (
+            ["*"]
+            if self.is_root
+            else sorted(p for p, rule in self._rules.items() if rule.allows & bits == bits)
+        )
+
     def _find(self, path: str, listing: bool) -> AclRule | None:
         """Returns the rule that applies to `path`, or None. For a listing, the path is tried with and without
         a final '/'.
@@ -232,6 +241,39 @@ class Acl:
         for place in places:
             found += place.ends
         return max(found, key=lambda rule: self._ranks[rule.path]) if found else None
+
+
+class ScopedAcl(Acl):
+    """Allows what `scope`, which has capabilities by path, and every one of `bounds` allow."""
+
+    def __init__(self, scope: Mapping[str, Sequence[str]], bounds: Sequence[Acl]) -> None:
+        bits = {path: sum(CAPABILITIES[word] for word in set(words)) for path, words in scope.items()}
+        super().__init__([AclPolicy("scope", [AclRule(path=path, allows=bits[path]) for path in scope])])
+        self._bounds = bounds
+
+    def capabilities(self, path: str) -> Sequence[str]:
+        others = (bound.capabilities(path) for bound in self._bounds)
+        return sorted(set(super().capabilities(path)).intersection(*others)) or ["deny"]
+
+    def allows(
+        self,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON | None = NO_DATA,
+        *,
+        sudo: bool = False,
+        wrap_ttl_s: int = 0,
+    ) -> bool:
+        checks = (super().allows, *(bound.allows for bound in self._bounds))
+        return all(check(operation, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s) for check in checks)
+
+    def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
+        checks = (super().allows_freely, *(bound.allows_freely for bound in self._bounds))
+        return all(check(operation, path) for check in checks)
+
+    def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
+        checks = (super().allows_all, *(bound.allows_all for bound in self._bounds))
+        return all(check(operation, prefix) for check in checks)
 
 
 def _leads(way: Sequence[str], segments: Sequence[str]) -> bool:

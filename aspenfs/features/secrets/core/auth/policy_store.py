@@ -5,7 +5,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth import rules
-from aspenfs.features.secrets.core.auth.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy
+from aspenfs.features.secrets.core.auth.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy, ScopedAcl
 from aspenfs.features.secrets.core.request import CallerIdentity
 from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.lru import Lru
@@ -69,7 +69,14 @@ class PolicyStore:
         """Returns the combined rules of a caller's policies. A policy that does not exist allows nothing."""
         if "root" in identity.policies:
             return _ROOT
-        held, values = (*identity.policies, *identity.person.policies), identity.person.values
+        own = await self._combined(identity.policies, identity)
+        if not identity.scope:
+            return own
+        # The policies of the login that made the token grant it nothing, but what they deny stays denied.
+        return ScopedAcl(identity.scope, (own, await self._combined(identity.maker_policies, identity)))
+
+    async def _combined(self, policies: Sequence[str], identity: CallerIdentity) -> Acl:
+        held, values = (*policies, *identity.person.policies), identity.person.values
         key = held, identity.entity, values
         revisions = [self._revision(name) for name in held]
         known = self._acls.get(key)

@@ -4,6 +4,8 @@
     accessor/ACCESSOR       its ID
     child/PARENT/ID         the index of children, which are revoked with their parent
     expiry/SECONDS-ID       the index by expiry time, for `tidy`
+    personal/ENTITY/ID      the index of tokens with a scope, which have no parent
+    personal-made           rewritten with each of those, so that their number can be bounded
     ended/ID                a revocation in progress: the token's children and leases may still exist
     orphaning/ID            a revoke-orphan in progress: the token may still have children
 
@@ -15,11 +17,12 @@ rows `ended/` and `orphaning/` record the remaining work, and `tidy` on any node
 """
 
 import json
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final
+from urllib.parse import quote
 
 from aspenfs import errors, limits
 from aspenfs.features.secrets.core.auth.batch_tokens import BatchTokenCipher, is_batch
@@ -38,7 +41,8 @@ ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generat
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 # Release 0.2.0 cannot read these fields, so a row has them only if they are set.
-_NEWER: Final = ("login", "identity", "creator")
+_NEWER: Final = ("login", "identity", "creator", "scope", "maker_policies")
+_PERSONAL_MADE: Final = "personal-made"
 _SECRET_BYTES: Final = 24
 TOKEN_CHARACTERS: Final = len("hvs.") + _SECRET_BYTES * 4 // 3
 _ACCESSOR_BYTES: Final = 18
@@ -56,6 +60,7 @@ class Token:
     limits renewals, counted from the creation; 0 means the system's limit. `parent` is the parent's ID, or ""
     for an orphan. `login` is what its auth method checks again at a renewal. `identity` is the id of its
     entity, and `entity` only a name. `creator` is another entity, with which the token is disabled.
+    `scope` and `maker_policies` narrow a personal token (`personal_tokens.py`).
     """
 
     accessor: str
@@ -80,6 +85,8 @@ class Token:
     login: dict[str, str] = field(default_factory=dict)
     identity: str = ""
     creator: str = ""
+    scope: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    maker_policies: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,17 +118,17 @@ class TokenRows:
         valid.
         """
         if not is_batch(shown):
-            return await self._valid(await self._digests.of(shown))
+            return await self.valid(await self._digests.of(shown))
         values = await self._batch.open(shown)
         token = Token(**values) if values is not None else None
         if token is None or await self._is_over(token):
             return None
-        if token.parent and await self._valid(token.parent) is None:
+        if token.parent and await self.valid(token.parent) is None:
             return None
         return StoredToken("", token, 0)
 
     async def parent_of(self, token: Token) -> StoredToken | None:
-        return await self._valid(token.parent) if token.parent else None
+        return await self.valid(token.parent) if token.parent else None
 
     async def start_ns(self, path: str) -> int:
         """Returns the time of creation for a new token: now, but after each cutoff of its path."""
@@ -138,9 +145,10 @@ class TokenRows:
         None.
         """
         entry = await self._storage.get(f"accessor/{accessor}") if _is_name(accessor) else None
-        return await self._valid(entry.value.decode(), spent=True) if entry is not None else None
+        return await self.valid(entry.value.decode(), spent=True) if entry is not None else None
 
-    async def _valid(self, id_: str, spent: bool = False) -> StoredToken | None:
+    async def valid(self, id_: str, spent: bool = False) -> StoredToken | None:
+        """Returns the token with this ID if it is valid; with `spent`, also during its last use."""
         found = link = await self._read(id_)
         if found is None or (found.token.uses == SPENT and not spent):
             return None
@@ -189,16 +197,19 @@ class TokenRows:
                 await self.change(found, left)
                 return left
             except errors.Conflict:
-                again = await self._valid(found.id)
+                again = await self.valid(found.id)
                 if again is None:
                     raise errors.AccessDenied("permission denied") from None
                 found = again
 
-    async def add(self, token: Token, secret: str, parent: StoredToken | None) -> tuple[str, Token]:
+    async def add(
+        self, token: Token, secret: str, parent: StoredToken | None, guards: Mapping[str, int] = {}
+    ) -> tuple[str, Token]:
         """Stores a new token. Returns the token string (`secret`, or random if that is empty) and the token
         with its accessor.
 
-        Raises Conflict if `parent` has changed, and AlreadyExists if `secret` is in use.
+        `guards` are rows with their revisions, which it rewrites. Raises Conflict if one of them or `parent`
+        has changed, and AlreadyExists if `secret` is in use.
         """
         shown = secret or "hvs." + _word(self._entropy.random_bytes(_SECRET_BYTES))
         token = replace(token, accessor=_word(self._entropy.random_bytes(_ACCESSOR_BYTES)))
@@ -206,12 +217,12 @@ class TokenRows:
         changes: dict[str, bytes | None] = {
             f"id/{id_}": _packed(token),
             f"accessor/{token.accessor}": id_.encode(),
-            **dict.fromkeys(_links(id_, token), b""),
+            **dict.fromkeys((*_links(id_, token), *guards), b""),
         }
         expected = {f"id/{parent.id}": parent.revision} if parent is not None else {}
         if secret and self._storage.stat(f"id/{id_}") is not None:
             raise errors.AlreadyExists("cannot create a token with a duplicate ID")
-        await self._storage.commit(changes, {**expected, f"id/{id_}": 0})
+        await self._storage.commit(changes, {**expected, **guards, f"id/{id_}": 0})
         return shown, token
 
     async def change(self, found: StoredToken, token: Token, *markers: str) -> None:
@@ -224,6 +235,15 @@ class TokenRows:
         await self._storage.commit(
             {**changes, f"id/{found.id}": _packed(token)}, {f"id/{found.id}": found.revision}
         )
+
+    def personal(self, entities: Iterable[str]) -> list[str]:
+        """Returns the IDs of the personal tokens of these entities, valid or not."""
+        return [id_ for entity in entities for id_ in self._storage.names(_personal(entity))]
+
+    def personal_guard(self) -> dict[str, int]:
+        """Returns the `guards` with which `add` fails if another personal token is made first."""
+        stat = self._storage.stat(_PERSONAL_MADE)
+        return {_PERSONAL_MADE: stat.revision if stat is not None else 0}
 
     def accessors(self) -> list[str]:
         return self._storage.names("accessor/")
@@ -369,11 +389,17 @@ def _packed(token: Token) -> bytes:
 
 
 def _links(id_: str, token: Token) -> list[str]:
-    """Returns the names of a token's index rows: by parent and by expiry time."""
+    """Returns the names of a token's index rows: by parent or entity, and by expiry time."""
     links = [f"child/{token.parent}/{id_}"] if token.parent else []
+    if token.scope:
+        links.append(_personal(token.identity) + id_)
     if token.expires_ns:
         links.append(f"expiry/{token.expires_ns // SECOND_NS + 1:012d}-{id_}")
     return links
+
+
+def _personal(entity: str) -> str:
+    return f"personal/{quote(entity, safe=':')}/"
 
 
 def _word(number: bytes) -> str:

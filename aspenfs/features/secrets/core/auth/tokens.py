@@ -3,7 +3,7 @@
 The rules for new tokens are in `new_token.py`, and the storage is in `token_rows.py`.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +38,7 @@ from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
 
 MOUNT: Final = "auth/token"
+DISABLED: Final = "this identity is disabled or deleted: ask an administrator"
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
 _PATHS: Final = (
     "create", "create-orphan", "lookup", "lookup-self", "lookup-accessor", "renew", "renew-self",
@@ -74,7 +75,7 @@ async def nobody(token: Token) -> Person:
 
 def check_enabled(person: Person) -> None:
     if person.is_disabled:
-        raise errors.AccessDenied("permission denied: this identity is disabled or deleted")
+        raise errors.AccessDenied(f"permission denied: {DISABLED}")
 
 
 async def nothing_ends(accessors: Sequence[str]) -> None:
@@ -111,6 +112,10 @@ class Tokens:
         self._clock, self._sudo, self._tuned, self._login_terms = clock, sudo, tuned, login_terms
         self._rows = TokenRows(storage, clock, entropy, ended, self._is_mounted)
         self._roles = TokenRoles(storage)
+
+    @property
+    def rows(self) -> TokenRows:
+        return self._rows
 
     async def authenticate(
         self, token: str, remote: str = "", *, is_use: bool = True, entry: AuditScope | None = None
@@ -149,6 +154,8 @@ class Tokens:
             shown=shown,
             remote=remote,
             person=person,
+            scope=token.scope,
+            maker_policies=token.maker_policies,
         )
 
     async def identity_in(self, data: JSON, name: str) -> CallerIdentity:
@@ -177,11 +184,16 @@ class Tokens:
             return None
 
     async def create(
-        self, token: Token, *, secret: str = "", parent: StoredToken | None = None
+        self,
+        token: Token,
+        *,
+        secret: str = "",
+        parent: StoredToken | None = None,
+        guards: Mapping[str, int] = {},
     ) -> CreatedToken:
         """Creates a token without any permission check, and sets its accessor and times.
 
-        A TTL of 0 means the default TTL, or no expiry for a root token.
+        A TTL of 0 means the default TTL, or no expiry for a root token. `guards` are for `TokenRows.add`.
         """
         token = replace(token, created_ns=await self._rows.start_ns(token.path))
         warnings: Sequence[str] = ()
@@ -192,7 +204,7 @@ class Tokens:
         if token.kind == "batch":
             token = replace(token, renewable=False)
             return CreatedToken(await self._auth(token, await self._rows.seal(token)), token, warnings)
-        shown, token = await self._rows.add(token, secret, parent)
+        shown, token = await self._rows.add(token, secret, parent, guards)
         return CreatedToken(await self._auth(token, shown), token, warnings)
 
     async def login(self, response: SecretsResponse, path: str) -> SecretsResponse:

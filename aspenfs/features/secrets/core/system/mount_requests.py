@@ -68,6 +68,8 @@ async def handle_tune(
         options = {"options": shown["options"]} if shown["options"] else {}
         locks = shown["config"].pop(lockout.SETTING, {})
         return SecretsResponse(data={**shown["config"], **locks, "description": mount.description, **options})
+    if mount.type == "identity":  # for personal tokens; older releases cannot read a table that has it
+        await store.require_level(LOGINS)
     config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
     tuned = mount_options.tuned(mount, given) if (given := _options(data)) else None
     description = fields.text(data, "description") if data.get("description") is not None else None

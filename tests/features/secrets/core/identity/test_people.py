@@ -236,7 +236,7 @@ def test_disabling_ends_every_way_in_and_enabling_restores_it():
             with pytest.raises(errors.AccessDenied, match="disabled"):
                 await attempt()
         assert [one.uid for one in at.trail.records if one.result != "ok"].count(ACCOUNT.uid) == 2
-        with pytest.raises(errors.InvalidArgument, match="invalid role or secret ID"):
+        with pytest.raises(errors.InvalidArgument, match="is disabled"):
             await at.login("sub")
         assert (at.trail.records[-1].entity, at.trail.records[-1].reason) == (
             "dee",

@@ -1,0 +1,176 @@
+"""`aspen account`: a person's name and address for merges, SSH keys and tokens."""
+
+from collections.abc import Mapping
+from typing import IO, Any, Final
+
+import click
+
+from aspenfs.console.amounts import Duration
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, format_duration, local_time, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.forge.cli.client import read_text, safe
+from aspenfs.features.forge.cli.forge import print_lines
+from aspenfs.features.forge.cli.transport import request
+
+_SCOPES: Final = ("read", "write", "checks")
+_of = click.option("--of", metavar="NAME", help="The account of this identity; for administrators.")
+
+
+@click.group(
+    epilog=f"""\b
+Try:
+  aspen login git.example.org:8200 --user ann
+  aspen account set --name 'Ann Lee' --email ann@example.org
+  aspen account key add ~/.ssh/id_ed25519.pub
+  aspen account token create laptop --write 'team/*'
+
+{EXIT_CODES_HELP}"""
+)
+def account() -> None:
+    """Your account in the forge: at the address of your login, or else on this host."""
+
+
+@account.command()
+@_of
+@json_option
+@click.pass_obj
+def show(settings: GlobalOptions, of: str | None, as_json: bool) -> None:
+    """Show your name, groups and address."""
+    found = request(settings, "account.show", of=of)
+    if as_json:
+        print_json(found)
+        return
+    print_lines(
+        {
+            "name": found["name"],
+            "groups": ", ".join(found["groups"]) or "-",
+            "full name": found["full_name"] or "-",
+            "email": found["email"] or "-",
+            "SSH keys": str(len(found["keys"])),
+            "tokens": f"{len(found['tokens'])}; one can last {format_duration(found['max_ttl_s'])}",
+            "may change": ", ".join(found["may_change"]) or "nothing",
+        }
+    )
+
+
+@account.command("set")
+@click.option("--name", metavar="TEXT", help="Your full name; '' removes it.")
+@click.option("--email", metavar="ADDRESS", help="Your address; '' removes it.")
+@_of
+@click.pass_obj
+def set_(settings: GlobalOptions, name: str | None, email: str | None, of: str | None) -> None:
+    """Set the name and address that stand in your merge commits."""
+    if name is None and email is None:
+        raise click.UsageError("give --name, --email or both")
+    request(settings, "account.set", of=of, full_name=name, email=email)
+
+
+@account.group()
+def key() -> None:
+    """Your SSH keys: add, list, remove."""
+
+
+@key.command("add")
+@click.argument("file", type=click.File("rb"))
+@click.option("--title", metavar="TEXT", help="What it is for.  [default: the key's comment]")
+@_of
+@json_option
+@click.pass_obj
+def add_key(
+    settings: GlobalOptions, file: IO[bytes], title: str | None, of: str | None, as_json: bool
+) -> None:
+    """Add the public key in FILE, such as ~/.ssh/id_ed25519.pub; - is stdin."""
+    text = read_text(file)
+    if "PRIVATE KEY" in text or "PuTTY-User-Key-File" in text:
+        advice = "give the public one, from the file whose name ends in .pub"
+        raise Failure("this is a private key, so it was not sent", advice=advice, name="InvalidArgument")
+    added = request(settings, "account.add-key", of=of, key=text, title=title)
+    if as_json:
+        print_json(added)
+    else:
+        click.echo(safe(f"{added['fingerprint']} {added['title']}".strip()))
+
+
+@key.command("list")
+@_of
+@json_option
+@click.pass_obj
+def list_keys(settings: GlobalOptions, of: str | None, as_json: bool) -> None:
+    """List your keys."""
+    found = request(settings, "account.show", of=of)["keys"]
+    if as_json:
+        print_json(found)
+        return
+    rows = [[safe(one["fingerprint"]), local_time(one["created_ns"]), safe(one["title"])] for one in found]
+    print_table(["FINGERPRINT", "ADDED", "TITLE"], rows, empty="no keys")
+
+
+@key.command("remove")
+@click.argument("key")
+@_of
+@click.pass_obj
+def remove_key(settings: GlobalOptions, key: str, of: str | None) -> None:
+    """Remove the key with the fingerprint or title KEY."""
+    request(settings, "account.remove-key", of=of, key=key)
+
+
+@account.group()
+def token() -> None:
+    """Your tokens for git and scripts: create, list, revoke."""
+
+
+@token.command("create")
+@click.argument("name")
+@click.option("--read", multiple=True, metavar="REPO", help="Clone and browse. Also FOLDER/* or *.")
+@click.option("--write", multiple=True, metavar="REPO", help="Also push, comment, review, merge.")
+@click.option("--checks", multiple=True, metavar="REPO", help="Clone, and report results of checks.")
+@click.option(
+    "--ttl",
+    type=Duration("time", needs_unit=True, unit_ms=1000),
+    help="How long it is valid, such as 90d.  [default: the administrator's choice]",
+)
+@json_option
+@click.pass_obj
+def create_token(settings: GlobalOptions, /, name: str, ttl: int | None, as_json: bool, **scope: Any) -> None:
+    """Print a new token called NAME, to give to git as the password.
+
+    It can do what you may in the repositories of the options, and nothing else.
+    """
+    if not any(scope.values()):
+        raise click.UsageError("give it a scope, such as --read team/app or --write '*'")
+    made = request(settings, "account.create-token", name=name, ttl=ttl, **scope)
+    if as_json:
+        print_json(made)
+    else:
+        click.echo(safe(made["token"]))
+        click.echo(f"Valid until {local_time(made['expires_ns'])}, and shown only now.", err=True)
+
+
+@token.command("list")
+@_of
+@json_option
+@click.pass_obj
+def list_tokens(settings: GlobalOptions, of: str | None, as_json: bool) -> None:
+    """List your tokens. The reflog names them by their accessors."""
+    found = request(settings, "account.show", of=of)["tokens"]
+    if as_json:
+        print_json(found)
+        return
+    rows = [[one["name"], _scope(one), local_time(one["expires_ns"]), one["accessor"]] for one in found]
+    print_table(
+        ["NAME", "SCOPE", "ENDS", "ACCESSOR"], [list(map(safe, row)) for row in rows], empty="no tokens"
+    )
+
+
+def _scope(token: Mapping[str, Any]) -> str:
+    return "; ".join(f"{scope} {' '.join(token[scope])}" for scope in _SCOPES if token[scope])
+
+
+@token.command("revoke")
+@click.argument("name")
+@_of
+@click.pass_obj
+def revoke_token(settings: GlobalOptions, name: str, of: str | None) -> None:
+    """Revoke the token with the name or accessor NAME, on all hosts at once."""
+    request(settings, "account.revoke-token", of=of, name=name)

@@ -1,0 +1,59 @@
+"""Sends the self-service methods to the address of the user's login, or else to this host's daemon."""
+
+import os
+from copy import copy
+from typing import TYPE_CHECKING, Any
+
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import failures
+from aspenfs.features.secrets.cli.secrets import prefers_login
+
+if TYPE_CHECKING:
+    from aspenfs.features.secrets.cli.saved_logins import SavedLogin
+
+
+def _login(settings: GlobalOptions) -> "SavedLogin | None":
+    if not prefers_login(settings):
+        return None
+    from aspenfs.features.secrets.cli import saved_logins
+
+    return saved_logins.load().at()
+
+
+def _for_users(settings: GlobalOptions) -> GlobalOptions:
+    changed = copy(settings)
+    changed.is_for_users = True
+    return changed
+
+
+def uses_own_node(settings: GlobalOptions) -> bool:
+    """Whether the command goes to a node of the user's own, which may be of an earlier release."""
+    with failures():
+        return _login(settings) is None and _for_users(settings).socket_path == settings.socket_path
+
+
+def request(settings: GlobalOptions, method: str, /, *, wait_s: float = 0, **params: Any) -> Any:
+    """Calls a method such as `account.show`, and returns its result. Raises Failure."""
+    timeout_s = max(wait_s, settings.timeout_s)
+    with failures():
+        if (login := _login(settings)) is None:
+            with _for_users(settings).client(timeout_s=timeout_s) as client:
+                return client.call(method, **params).result
+        from aspenfs.features.secrets.cli import remote
+
+        login = remote.renewed(login, settings.timeout_s)
+        answer = remote.send(login, timeout_s, "update", method.replace(".", "/"), params, "/api/v1")
+    return answer["data"]["result"]
+
+
+def clone_address(settings: GlobalOptions, name: str) -> str:
+    """Returns the URL of a repository at the user's login, or else its path in this host's mount."""
+    with failures():
+        login = _login(settings)
+    if login is not None:
+        top = login.address
+    elif uses_own_node(settings):
+        top = request(settings, "status")["mountpoint"]
+    else:
+        top = request(settings, "forge.mountpoint")
+    return os.path.join(top, "forge", name.removesuffix(".git") + ".git")

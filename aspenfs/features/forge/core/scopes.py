@@ -1,0 +1,31 @@
+"""Turns the scope of a token, lists of repositories and folders, into the paths of a policy of secrets/."""
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Final
+
+from aspenfs.features.forge.core.names import check_repository
+
+PATH: Final = "forge"  # and a repository's name
+CHECKS_PATH: Final = "forge-checks"
+
+
+def capabilities(reads: Sequence[str], writes: Sequence[str], checks: Sequence[str]) -> dict[str, list[str]]:
+    """Returns the capabilities by path, both sorted. Each pattern is `*`, `FOLDER/*` or a repository's name.
+
+    Raises InvalidArgument for any other.
+    """
+    grants = [(f"{PATH}/{_pattern(one)}", "read") for one in (*reads, *writes, *checks)]
+    grants += [(f"{PATH}/{_pattern(one)}", "update") for one in writes]
+    grants += [(f"{CHECKS_PATH}/{_pattern(one)}", "update") for one in checks]
+    # Only the narrowest rule counts, so it repeats what the wider ones allow.
+    return {
+        path: sorted({word for wide, word in grants if fnmatchcase(path, wide)})
+        for path in sorted({path for path, _ in grants})
+    }
+
+
+def _pattern(given: str) -> str:
+    if given == "*":
+        return given
+    return check_repository(given[:-2]) + "/*" if given.endswith("/*") else check_repository(given)

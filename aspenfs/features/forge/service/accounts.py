@@ -1,0 +1,170 @@
+"""The methods with which people manage their account: name and address, SSH keys and tokens.
+
+An account is an entity of secrets/. The manual is docs/forge/accounts.md.
+"""
+
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core import scopes
+from aspenfs.features.forge.core.validation import check_line
+from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.auth.token_rows import Token
+from aspenfs.features.secrets.core.identity.rows import IdentitySubject
+from aspenfs.features.secrets.core.identity.ssh_keys import TITLE_CHARS_MAX, read_key
+from aspenfs.features.secrets.core.request import JSON, SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.features.secrets.core.unsealed import UnsealedCore
+
+PATH: Final = "forge-account"  # and one of `PARTS`
+PARTS: Final = ("profile", "keys", "tokens")
+SCOPES: Final = ("read", "write", "checks")
+PATTERNS_MAX: Final = 20  # in the scope of one token
+_UPDATE: Final = SecretsOperation.UPDATE
+
+
+class _Account(NamedTuple):
+    """The entity that a request is about, and the caller's policies."""
+
+    entity: IdentitySubject
+    authorizer: Authorizer
+    secrets: UnsealedCore
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        return self.entity.id, *self.entity.merged
+
+
+async def _open(requester: Requester, given: JSON, part: str = "") -> _Account:
+    """Returns the caller's account, or that of the field `of`, to change a part of it or else to show it.
+
+    Raises NotPermitted if the caller may not, or has no account.
+    """
+    secrets, other = requester.service.secrets, check_line("of", given.get("of", ""), empty=True)
+    if part:
+        authorizer = await requester.permit(_UPDATE, f"{PATH}/{part}", sudo=bool(other))
+    else:
+        authorizer = await secrets.permit(
+            requester.credentials,
+            SecretsOperation.READ,
+            PATH,
+            lambda one: not other or any(one.may_sudo(_UPDATE, f"{PATH}/{part}") for part in PARTS),
+        )
+    identity, opened = authorizer.identity, secrets.opened()
+    person = await opened.people.named(other) if other else identity.person
+    if identity.scope:
+        raise errors.NotPermitted("a personal token does not open your account: log in instead")
+    if other and not person.is_linked:
+        raise errors.NotFound(f"there is no identity {other!r}: `aspen identity list` shows them")
+    if not person.is_linked:
+        raise errors.NotPermitted(_why_none(requester, authorizer))
+    return _Account(await opened.personal.get(person.id), authorizer, opened)
+
+
+def _why_none(requester: Requester, authorizer: Authorizer) -> str:
+    if "root" in authorizer.identity.policies:
+        return "root has no account: name somebody's with --of NAME"
+    if requester.credentials.token is not None:
+        return "this token does not come from a login, so it has no account: log in with your own name"
+    name = requester.who.name
+    return f"you have no account yet: ask an administrator for `aspen identity link {name} unix:{name}`"
+
+
+async def _check_usable(account: _Account) -> None:
+    """Raises NotPermitted if a key or token would be of no use, because only the login has rights."""
+    alone = replace(account.authorizer.identity, policies=())
+    if not (await account.secrets.policies.acl(alone)).reaches(scopes.PATH):
+        raise errors.NotPermitted(
+            "keys and tokens have the policies of your identity and its groups, and none of these allows "
+            "anything on forge/: ask an administrator"
+        )
+
+
+def _shown(token: Token) -> dict[str, Any]:
+    meta = token.meta or {}
+    return {
+        "name": meta["name"],
+        "accessor": token.accessor,
+        **{scope: meta[scope].split() for scope in SCOPES},
+        "created_ns": token.created_ns,
+        "expires_ns": token.expires_ns,
+    }
+
+
+async def show(requester: Requester, given: JSON) -> dict[str, Any]:
+    account = await _open(requester, given)
+    entity, tokens = account.entity, account.secrets.personal_tokens
+    who, limits = requester.service.people.of_entity(entity.id), await tokens.limits()
+    return {
+        "name": who.name if who.is_named else entity.name,
+        "groups": sorted(name[1:] for name in who.names if name.startswith("@") and not name[1:].isdigit()),
+        "full_name": entity.full_name,
+        "email": entity.email,
+        "keys": [asdict(key) for key in entity.ssh_keys],
+        "tokens": [_shown(one.token) for one in await tokens.of(account.ids)],
+        "default_ttl_s": min(limits.default_s, limits.max_s),
+        "max_ttl_s": limits.max_s,
+        "may_change": [part for part in PARTS if account.authorizer.may(_UPDATE, f"{PATH}/{part}")],
+    }
+
+
+async def _set(requester: Requester, given: JSON) -> None:
+    account = await _open(requester, given, "profile")
+    full_name, email = (
+        fields.text(given, name) if name in given else None for name in ("full_name", "email")
+    )
+    await account.secrets.personal.set_signature(account.entity.id, full_name, email)
+
+
+async def _add_key(requester: Requester, given: JSON) -> dict[str, Any]:
+    account = await _open(requester, given, "keys")
+    key = read_key(fields.text(given, "key"), requester.service.secrets.clock.time_ns())
+    title = check_line("title", given.get("title", ""), TITLE_CHARS_MAX, empty=True)
+    key = replace(key, title=title or key.title)
+    if not given.get("of"):
+        await _check_usable(account)
+    await account.secrets.personal.add_key(account.entity.id, key)
+    return asdict(key)
+
+
+async def _remove_key(requester: Requester, given: JSON) -> None:
+    account, wanted = await _open(requester, given, "keys"), check_line("key", given.get("key", ""))
+    titled = [key.fingerprint for key in account.entity.ssh_keys if key.title == wanted]
+    if len(titled) > 1:
+        raise errors.InvalidArgument("several keys have this title: give the fingerprint")
+    await account.secrets.personal.remove_key(account.entity.id, titled[0] if titled else wanted)
+
+
+async def _create_token(requester: Requester, given: JSON) -> dict[str, Any]:
+    account = await _open(requester, given, "tokens")
+    name = check_line("name", given.get("name", ""), TITLE_CHARS_MAX)
+    patterns = {scope: fields.texts(given, scope) for scope in SCOPES}
+    if not 0 < sum(map(len, patterns.values())) <= PATTERNS_MAX:
+        raise errors.InvalidArgument(f"a token needs a scope of 1 to {PATTERNS_MAX} repositories or folders")
+    await _check_usable(account)
+    made = await account.secrets.personal_tokens.create(
+        account.authorizer.identity,
+        account.ids,
+        scopes.capabilities(*patterns.values()),
+        {"name": name, **{scope: " ".join(patterns[scope]) for scope in SCOPES}},
+        fields.duration_s(given, "ttl"),
+    )
+    return {"token": made.auth["client_token"], **_shown(made.token)}
+
+
+async def _revoke_token(requester: Requester, given: JSON) -> None:
+    account = await _open(requester, given, "tokens")
+    await account.secrets.personal_tokens.revoke(account.ids, check_line("name", given.get("name", "")))
+
+
+METHODS: Final[Mapping[str, SelfServiceMethod]] = {
+    "account.show": SelfServiceMethod(show, "of"),
+    "account.set": SelfServiceMethod(_set, "of full_name email"),
+    "account.add-key": SelfServiceMethod(_add_key, "of key title"),
+    "account.remove-key": SelfServiceMethod(_remove_key, "of key"),
+    "account.create-token": SelfServiceMethod(_create_token, "name read write checks ttl"),
+    "account.revoke-token": SelfServiceMethod(_revoke_token, "of name"),
+}

@@ -1,0 +1,130 @@
+"""The methods with which people other than root create and manage repositories (docs/forge/accounts.md).
+
+Each change needs `sudo` beside its capability on forge/NAME, so a policy that was written for clones and
+pushes allows none. Except for a new repository, the caller must also be among its admins.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core import policy_file, scopes
+from aspenfs.features.forge.core.names import check_repository
+from aspenfs.features.forge.core.policy import ROLES, change_settings
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.validation import check_line
+from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod
+from aspenfs.features.forge.service.rpc import describe_repository
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.request import JSON, SecretsOperation
+
+_SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s"))
+
+
+def _name(given: JSON, field: str = "name") -> str:
+    return check_repository(check_line(field, given.get(field, "")))
+
+
+def _find(requester: Requester, given: JSON) -> Repository:
+    """Returns the repository that the field `name` names. Raises NotFound also if it is not readable."""
+    name = _name(given)
+    with suppress(errors.NotFound):
+        if requester.may_read(repository := requester.service.forge.find(name)):
+            return repository
+    raise errors.NotFound(f"there is no repository {name!r} that you may read")
+
+
+async def _permit(requester: Requester, operation: SecretsOperation, name: str) -> None:
+    await requester.permit(operation, f"{scopes.PATH}/{name}", sudo=True)
+
+
+def _check_stays_admin(requester: Requester, repository: Repository, wanted: JSON) -> None:
+    """Raises InvalidArgument if a change would lock its own author out, as a misspelt name does."""
+    repository.settings.check_admin(requester.who, "change it")
+    if not change_settings(repository.settings, wanted).may_administer(requester.who):
+        raise errors.InvalidArgument(
+            "admins: you would lose this role; only another admin can take it from you"
+        )
+
+
+async def _described(requester: Requester, repository: Repository) -> Mapping[str, Any]:
+    store = requester.service.forge.store
+    await store.committed(store.revision)
+    return describe_repository(requester.service, repository)
+
+
+async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
+    name, settings = _name(given), {field: given[field] for field in given if field != "name"}
+    await _permit(requester, SecretsOperation.CREATE, name)
+    if not requester.who.is_named:
+        raise errors.NotPermitted(
+            "this token belongs to nobody, so the repository would have no admin: log in"
+        )
+    return await _described(requester, await requester.service.forge.create(name, requester.who, **settings))
+
+
+async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
+    forge, listed = requester.service.forge, []
+    for name in forge.names(check_line("folder", given.get("folder", ""), empty=True)):
+        with suppress(errors.NotFound, errors.Stale):  # deleted or renamed meanwhile
+            if requester.may_read(repository := forge.find(name)):
+                listed.append(describe_repository(requester.service, repository))
+        await trio.lowlevel.checkpoint()
+    return listed
+
+
+async def _show(requester: Requester, given: JSON) -> Mapping[str, Any]:
+    return describe_repository(requester.service, _find(requester, given))
+
+
+async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
+    name, repository = _name(given), _find(requester, given)
+    await _permit(requester, SecretsOperation.UPDATE, name)
+    settings = {field: given[field] for field in given if field != "name"}
+    _check_stays_admin(requester, repository, {field: given[field] for field in ROLES if field in given})
+    await requester.service.forge.change(name, requester.who, **settings)
+    return await _described(requester, repository)
+
+
+async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
+    name, repository = _name(given), _find(requester, given)
+    if "text" in given:
+        await _permit(requester, SecretsOperation.UPDATE, name)
+        text, expected = fields.text(given, "text"), fields.text(given, "expected", "") or None
+        _check_stays_admin(requester, repository, policy_file.parse(text))
+        await requester.service.forge.set_policy(name, requester.who, text, expected)
+    settings = asdict(repository.settings)
+    policy = {field: settings[field] for field in policy_file.FIELDS}
+    return {"text": policy_file.render(repository.settings), "policy": policy}
+
+
+async def _rename(requester: Requester, given: JSON) -> None:
+    name, new_name, forge = _name(given), _name(given, "new_name"), requester.service.forge
+    _find(requester, given)
+    await _permit(requester, SecretsOperation.DELETE, name)
+    await _permit(requester, SecretsOperation.CREATE, new_name)
+    await forge.rename(name, new_name, requester.who)
+    await forge.store.committed(forge.store.revision)
+
+
+async def _delete(requester: Requester, given: JSON) -> None:
+    name, forge = _name(given), requester.service.forge
+    _find(requester, given)
+    await _permit(requester, SecretsOperation.DELETE, name)
+    await forge.delete(name, requester.who)
+    await forge.store.committed(forge.store.revision)
+
+
+METHODS: Final[Mapping[str, SelfServiceMethod]] = {
+    "forge.create": SelfServiceMethod(_create, f"name {_SETTINGS}"),
+    "forge.list": SelfServiceMethod(_list, "folder"),
+    "forge.show": SelfServiceMethod(_show, "name"),
+    "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS}"),
+    "forge.policy": SelfServiceMethod(_policy, "name text expected"),
+    "forge.rename": SelfServiceMethod(_rename, "name new_name"),
+    "forge.delete": SelfServiceMethod(_delete, "name"),
+}

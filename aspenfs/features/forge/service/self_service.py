@@ -1,0 +1,23 @@
+"""The table of the self-service methods, and their place on the sockets."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from aspenfs.control.command import Call, Command
+from aspenfs.features.forge.service import accounts, management
+from aspenfs.features.forge.service.context import ForgeService
+
+METHODS: Final = {**accounts.METHODS, **management.METHODS}
+
+
+def with_self_service(service: ForgeService, commands: Mapping[str, Command]) -> Mapping[str, Command]:
+    """Returns `commands` and these methods, open to other users. Root keeps the handlers that it has."""
+
+    async def mountpoint(call: Call) -> object:
+        return service.resources.status()["mountpoint"]
+
+    found = {**commands, "forge.mountpoint": Command(mountpoint, for_users=mountpoint)}
+    for name, method in METHODS.items():
+        command = commands.get(name) or Command(method.handler(service, is_for_users=False))
+        found[name] = command._replace(for_users=method.handler(service, is_for_users=True))
+    return found

@@ -1,0 +1,75 @@
+"""The page /account, with its forms for name and address, SSH keys and tokens."""
+
+import re
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.features.forge.service import accounts
+from aspenfs.features.forge.service.requester import Requester
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.secrets.core.router import CallerCredentials
+from aspenfs.features.site.web.visit import Visit, WebPage, no_page, redirect
+
+# What a user can mend in a form. Any other error gets a page of its own.
+REFUSALS: Final = (
+    errors.InvalidArgument,
+    errors.NotPermitted,
+    errors.NotFound,
+    errors.AlreadyExists,
+    errors.Stale,
+    errors.TooLarge,
+)
+_FORMS: Final = {  # the action, with its place on the page and its fields
+    "set": ("profile", ("full_name", "email")),
+    "add-key": ("keys", ("key", "title")),
+    "remove-key": ("keys", ("key",)),
+    "create-token": ("tokens", ("name", "ttl")),
+    "revoke-token": ("tokens", ("name",)),
+}
+_TTLS_S: Final = tuple(days * 86_400 for days in (1, 7, 30, 90, 365))
+
+
+def requester_of(visit: Visit, visitor: Visitor) -> Requester:
+    """Returns the visitor as the caller of self-service methods. Raises AccessDenied without a token."""
+    if visitor.is_anonymous:
+        raise errors.AccessDenied("this needs a sign-in")
+    return visitor.requester(CallerCredentials(visit.token, remote=visit.peer.remote))
+
+
+def words_in(text: str) -> list[str]:
+    """Returns the names in a field, which commas or white space separate, each once."""
+    return list(dict.fromkeys(re.findall(r"[^\s,]+", text)))
+
+
+async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
+    if visit.path != b"account":
+        raise no_page()
+    requester = requester_of(visit, visitor)
+    if not visit.is_post:
+        return await _page(requester)
+    form, action = visit.form, visit.form.get("action", "")
+    if action not in _FORMS:
+        raise errors.InvalidArgument("this page has no such form: reload it")
+    place, names = _FORMS[action]
+    given: dict[str, Any] = {name: form.get(name, "") for name in names}
+    if "PRIVATE" in form.get("key", "").upper():
+        del form["key"]  # a refused form shows its input again
+    if action == "create-token":
+        given[form.get("scope", "")] = words_in(form.get("repositories", ""))
+    try:
+        result = await accounts.METHODS[f"account.{action}"](requester, given)
+    except REFUSALS as error:
+        return (await _page(requester)).refused(error)
+    if action != "create-token":
+        return redirect(f"/account#{place}")
+    form.clear()
+    return await _page(requester, result["token"])  # a redirection would have to carry the token
+
+
+async def _page(requester: Requester, new_token: str = "") -> WebPage:
+    account = await accounts.show(requester, {})
+    ttls_s = {account["default_ttl_s"], account["max_ttl_s"]}
+    ttls_s |= {ttl_s for ttl_s in _TTLS_S if ttl_s < account["max_ttl_s"]}
+    return WebPage("account.html", {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s)})

@@ -1,0 +1,124 @@
+"""The forms that create a repository, and that change its settings, access and rules."""
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+from urllib.parse import quote
+
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.features.forge.core import policy_file
+from aspenfs.features.forge.core.names import HEADS, check_repository, printable_ref
+from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, change_settings
+from aspenfs.features.forge.service.management import METHODS
+from aspenfs.features.forge.service.requester import Requester
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.pages.account import REFUSALS, requester_of, words_in
+from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.site.web.visit import Visit, WebPage, no_page, number, redirect
+
+
+async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
+    requester, form = requester_of(visit, visitor), visit.form
+    page = WebPage("new_repository.html", {"folders": visitor.folders()})
+    if not visit.is_post:
+        return page
+    given = {
+        "name": form.get("folder", "") + form.get("name", "").strip(),
+        "description": form.get("description", ""),
+        "readers": words_in(form.get("readers", "")),
+    }
+    try:
+        made = await METHODS["forge.create"](requester, given)
+    except REFUSALS as error:
+        return page.refused(error)
+    return redirect(f"/forge/{quote(made['name'])}")
+
+
+async def answer(place: RepositoryVisit) -> WebPage | Response:
+    if place.rest:
+        raise no_page()
+    requester = requester_of(place.visit, place.visitor)
+    if place.visit.is_post:
+        try:
+            return redirect(await _perform(place, requester, place.visit.form))
+        except REFUSALS as error:
+            if isinstance(error, errors.Stale):
+                place.visit.form.clear()  # so that the page shows the policy as it is now
+            return _page(place).refused(error)
+    return _page(place)
+
+
+def _page(place: RepositoryVisit) -> WebPage:
+    settings, visitor = place.repository.settings, place.visitor
+    if not visitor.may_manage(place.repository):
+        raise errors.NotPermitted(
+            f"the settings are for the admins of {settings.name} whom a policy allows update and sudo on "
+            f"forge/{settings.name}"
+        )
+    return place.page(
+        "settings.html",
+        "settings",
+        roles={role: getattr(settings, role) for role in ROLES},
+        meanings=policy_file.MEANINGS,
+        rules=[asdict(rule) for rule in settings.rules],
+        edition_seen=_edition(settings),
+        may_delete=visitor.may_manage(place.repository, SecretsOperation.DELETE),
+    )
+
+
+def _edition(settings: RepositorySettings) -> str:
+    return hashlib.sha256(policy_file.render(settings).encode()).hexdigest()
+
+
+async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[str, str]) -> str:
+    """Carries out a form, and returns the address that shows the result."""
+    settings, action = place.repository.settings, form.get("action", "")
+    given: dict[str, Any] = {"name": settings.name}
+    match action:
+        case "general":
+            given["description"], branch = form.get("description", ""), form.get("branch", "").strip()
+            if branch != printable_ref(place.default_ref.removeprefix(HEADS)):
+                given["branch"] = branch
+            await METHODS["forge.set"](requester, given)
+        case "access" | "rule" | "remove-rule":
+            if form.get("edition") != _edition(settings):
+                raise errors.Stale("somebody has changed the policy meanwhile: check it, and try again")
+            wanted = change_settings(settings, _policy_change(settings, form))
+            given |= {"text": policy_file.render(wanted), "expected": policy_file.render(settings)}
+            await METHODS["forge.policy"](requester, given)
+            return f"{place.base}/settings#{'access' if action == 'access' else 'rules'}"
+        case "rename":
+            new_name = check_repository(form.get("new_name", "").strip())
+            await METHODS["forge.rename"](requester, given | {"new_name": new_name})
+            return f"/forge/{quote(new_name)}"
+        case "delete":
+            if form.get("confirmation", "").strip() != settings.name:
+                raise errors.InvalidArgument(f"to delete the repository, type its name: {settings.name}")
+            await METHODS["forge.delete"](requester, given)
+            return "/forge"
+        case _:
+            raise errors.InvalidArgument("this page has no such form: reload it")
+    return f"{place.base}/settings"
+
+
+def _policy_change(settings: RepositorySettings, form: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the roles or the rules as a form wants them. Rules are counted from 0; the next one is new."""
+    if form["action"] == "access":
+        return {role: words_in(form.get(role, "")) for role in ROLES}
+    rules, at = [asdict(rule) for rule in settings.rules], number(form, "rule")
+    if form["action"] == "remove-rule":
+        return {"rules": rules[:at] + rules[at + 1 :]}
+    refs = form.get("refs", "").strip()
+    rule = {
+        "refs": refs if not refs or refs.startswith("refs/") else HEADS.decode() + refs,
+        "who": words_in(form.get("who", "")),
+        "fast_forward": "fast_forward" in form,
+        "approvals": number(form, "approvals", 0),
+        "reviewers": words_in(form.get("reviewers", "")),
+        "checks": [line.strip() for line in form.get("checks", "").split("\n") if line.strip()],
+    }
+    return {"rules": [*rules[:at], rule, *rules[at + 1 :]]}

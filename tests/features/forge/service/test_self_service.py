@@ -1,0 +1,183 @@
+"""What people may do for themselves, under the policy of the manual, and what their tokens may."""
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.service.self_service import METHODS
+from aspenfs.features.forge.web.authentication import identify
+from aspenfs.features.secrets.core.auth import personal_tokens
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.router import CallerCredentials
+from aspenfs.web.connection import HttpPeer
+from tests.features.forge.forges import forge
+from tests.features.forge.hosted import in_trio
+from tests.features.secrets.core.identity.test_people import Place, believing, rule  # noqa: F401 – a fixture
+from tests.features.secrets.core.identity.test_ssh_keys import new_key
+
+MANUAL = (Path(__file__).parents[4] / "docs/forge/accounts.md").read_text()
+PEOPLE = re.search(r"```hcl\n(.*?)```", MANUAL, re.DOTALL)[1]
+
+
+class Office(Place):
+    """`ann` and `bob` are the tokens of two logins, whose own policy is `own`."""
+
+    async def start(self):
+        await super().start()
+        await self.write("sys/policies/acl/people", policy=PEOPLE + rule("secret/*"))
+        ids = [await self.entity(name, (self.accessor, name)) for name in ("ann", "bob")]
+        await self.group("developers", member_entity_ids=ids, policies="people")
+        self.ann, self.bob = [(await self.login(name))["client_token"] for name in ("ann", "bob")]
+        self.service = SimpleNamespace(forge=forge(), people=self.people, secrets=self.core)
+        return self
+
+    async def visitor(self, token):
+        return await identify(self.service, HttpPeer(), token)
+
+    async def ask(self, token, method, /, **given):
+        return await METHODS[method]((await self.visitor(token)).requester(CallerCredentials(token)), given)
+
+    async def refuses(self, cause, token, method, /, **given):
+        with pytest.raises(errors.AspenError, match=cause):
+            await self.ask(token, method, **given)
+
+    async def personal(self, name="t", **given):
+        return (await self.ask(self.ann, "account.create-token", name=name, **given))["token"]
+
+    async def rights(self, token, *names):
+        visitor, verbs = await self.visitor(token), (SecretsOperation.READ, SecretsOperation.UPDATE)
+        return ["".join(verb[0] for verb in verbs if visitor.allows(verb, f"forge/{one}")) for one in names]
+
+
+@in_trio
+async def test_a_personal_token_has_what_its_scope_its_maker_and_its_owner_all_allow():
+    at = await Office().start()
+    await at.write(
+        "sys/policies/acl/own", policy=rule("forge/team/closed", "deny") + rule("forge/x", "update")
+    )
+    token = await at.personal(read=["*"], write=["team/*", "x"])
+    assert await at.rights(token, "a", "team/a", "team/closed", "x") == ["r", "ru", "", "u"]
+    assert (await at.visitor(token)).who.names == {
+        "*",
+        "ann",
+        "@developers",
+        "@policy:people",
+        "@policy:default",
+    }
+    await at.write("sys/policies/acl/own", policy=rule("forge/*", "read", "update"))
+    await at.write("sys/policies/acl/people", policy=rule("forge/team/*") + rule("forge-account/*", "update"))
+    assert await at.rights(token, "a", "team/a") == ["", "r"]
+    await at.write("sys/policies/acl/people", policy=rule("forge-account/*", "update"))
+    await at.refuses("none of these allows", at.ann, "account.create-token", name="u", read=["*"])
+    await at.refuses("none of these allows", at.ann, "account.add-key", key=new_key())
+
+
+@in_trio
+async def test_a_personal_token_opens_nothing_else_and_ends_with_its_owner_not_its_login():
+    at = await Office().start()
+    await at.write("sys/policies/acl/people", policy=rule("*", "create", "read", "update", "delete", "sudo"))
+    await at.ask(at.ann, "forge.create", name="ann/a")
+    token = await at.personal(write=["*"])
+    for method, given in {
+        "account.create-token": {"name": "u", "read": ["*"]},
+        "account.add-key": {"key": new_key()},
+        "account.set": {"email": "a@b"},
+        "account.show": {},
+        "forge.create": {"name": "ann/b"},
+        "forge.set": {"name": "ann/a", "readers": []},
+        "forge.delete": {"name": "ann/a"},
+    }.items():
+        await at.refuses("log in instead", token, method, **given)
+    for path in ("auth/token/create", "auth/token/renew-self", "secret/data/a", "identity/entity"):
+        with pytest.raises(errors.AccessDenied):
+            await at("update", path, token=token)
+    await at("update", "auth/token/revoke-self", token=at.ann)
+    assert await at.rights(token, "a") == ["ru"]
+    await at.write("identity/entity/name/ann", disabled=True)
+    await at.refuses("disabled", token, "forge.list")
+
+
+@in_trio
+async def test_tokens_are_bounded_in_number_and_time_and_revoked_only_by_their_owner(monkeypatch):
+    monkeypatch.setattr(personal_tokens, "TOKENS_MAX", 2)
+    at, made = await Office().start(), []
+    await at.refuses("allows 768h", at.ann, "account.create-token", name="t", read=["*"], ttl="8760h")
+    await at.write("sys/mounts/identity/tune", max_lease_ttl="8760h")
+    lasting = await at.personal("lasting", read=["*"], ttl="8760h")
+    await at.refuses("already", at.ann, "account.create-token", name="lasting", read=["*"])
+    await at.refuses("needs a scope", at.ann, "account.create-token", name="t")
+    await at.refuses("not the name", at.ann, "account.create-token", name="t", read=["../secret/*"])
+
+    async def make(name):
+        try:
+            made.append(await at.personal(name, read=["*"], ttl="1h"))
+        except errors.InvalidArgument:
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for name in "abc":
+            nursery.start_soon(make, name)
+    assert len(made) == 1
+    at.clock.wall_ahead_ns += 7200 * 10**9
+    await at.refuses("expired", made[0], "forge.list")
+    await at.personal("next", read=["*"])
+    assert [one["name"] for one in (await at.ask(at.ann, "account.show"))["tokens"]] == ["lasting", "next"]
+    accessor = (await at.visitor(lasting)).who.token
+    await at.refuses("has no token", at.bob, "account.revoke-token", name=accessor)
+    await at.refuses("sudo", at.bob, "account.revoke-token", name=accessor, of="ann")
+    await at.refuses("permission denied", at.bob, "account.show", of="ann")
+    await at.ask(at.root_token, "account.revoke-token", name=accessor, of="ann")
+    await at.refuses("revoked", lasting, "forge.list")
+    await at.write("sys/leases/revoke-prefix/identity/personal-tokens")
+    assert not (await at.ask(at.ann, "account.show"))["tokens"]
+    batch = (await at.login("ann", "batch"))["client_token"]
+    await at.refuses("batch", batch, "account.create-token", name="t", read=["*"])
+
+
+@in_trio
+async def test_repositories_are_made_in_ones_folders_and_managed_by_admins_with_sudo():
+    at = await Office().start()
+    assert (await at.visitor(at.ann)).folders() == ["ann/", "team/"]
+    for name in ("bob/a", "a", "ann", "anne/a", "ann/../bob/a"):
+        await at.refuses("create and sudo|not the name", at.ann, "forge.create", name=name)
+    assert (await at.ask(at.ann, "forge.create", name="/ann/a.git", readers=[]))["admins"] == ("ann",)
+    await at.ask(at.ann, "forge.create", name="team/a")
+    assert [one["name"] for one in await at.ask(at.bob, "forge.list")] == ["team/a"]
+    await at.refuses("that you may read", at.bob, "forge.policy", name="ann/a")
+    await at.refuses("takes an admin", at.bob, "forge.set", name="team/a", admins=["bob"])
+    await at.refuses("lose this role", at.ann, "forge.set", name="team/a", admins=["an"])
+    await at.refuses(
+        "lose this role", at.ann, "forge.policy", name="team/a", text="readers=[]\nwriters=[]\nadmins=[]"
+    )
+    await at.refuses("no field is called 'who'", at.ann, "forge.set", name="team/a", who="root")
+    await at.refuses("delete and sudo", at.ann, "forge.delete", name="team/a")
+    await at.refuses("delete and sudo", at.ann, "forge.rename", name="team/a", new_name="ann/b")
+    await at.refuses("create and sudo", at.ann, "forge.rename", name="ann/a", new_name="bob/a")
+
+    await at.service.forge.create("old", ROOT_USER, admins=["ann"])
+    await at.write(
+        "sys/policies/acl/own", policy=rule("forge/*", "create", "read", "update", "delete", "list")
+    )
+    former = (await at.forge_token("ann"))["client_token"]
+    await at.refuses("and sudo", former, "forge.create", name="ann/c")
+    await at.refuses("and sudo", former, "forge.set", name="old", readers=["anonymous"])
+    await at.refuses("and sudo", former, "forge.policy", name="old", text="")
+    await at.refuses("and sudo", former, "forge.delete", name="old")
+    await at.refuses("no account", former, "account.show")
+
+
+@in_trio
+async def test_a_name_and_address_reach_every_principal_of_the_person():
+    at = await Office().start()
+    for given in ({"full_name": "A <b>"}, {"full_name": "a\nb"}, {"full_name": "..."}, {"email": "ann"}):
+        await at.refuses(next(iter(given)), at.ann, "account.set", **given)
+    await at.ask(at.ann, "account.set", full_name=" é/" + "é" * 62, email="a/%41@example.org")
+    await at.ask(at.ann, "account.set", email="ann@example.org")
+    for token in (at.ann, await at.personal(write=["*"]), (await at.forge_token("ann"))["client_token"]):
+        assert (await at.visitor(token)).who.signature == ("é/" + "é" * 62, "ann@example.org")
+    assert (await at.visitor(at.bob)).who.signature == ("", "")

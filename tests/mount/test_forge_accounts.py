@@ -1,0 +1,172 @@
+"""The steps of docs/forge/accounts.md: by command after a login, as a local user, and on the pages."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.features.forge.gits import commit, make
+from tests.features.forge.service.test_self_service import MANUAL, PEOPLE
+from tests.features.secrets.core.identity.test_ssh_keys import new_key
+from tests.mount.clients import ClientHost, open_secrets
+from tests.mount.clusters import Cluster
+from tests.mount.mounting import BIN
+from tests.mount.smart_http import Server
+from tests.mount.visitors import Visitor
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+
+PRIVATE = "-----BEGIN OPENSSH PRIVATE KEY-----\nb3BlbnNzaC1rZXktdjE\n-----END OPENSSH PRIVATE KEY-----\n"
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with Cluster(1, network=Loopback(1)) as cluster:
+        server = Server(cluster[1])
+        cluster[1].options = server.options
+        open_secrets(cluster.start())
+        server.write("sys/policies/acl/people", policy=PEOPLE)
+        server.write("sys/auth/userpass", type="userpass")
+        for name in ("ann", "bob"):
+            server.write(f"auth/userpass/users/{name}", password="secret")
+            cluster[1].aspen("identity", "link", name, f"userpass:{name}")
+        cluster[1].aspen("identity", "link", "nobody", "unix:nobody")
+        members = (f"--add={name}" for name in ("ann", "bob", "nobody"))
+        cluster[1].aspen("identity", "group", "developers", *members, "--policies", "people")
+        yield server
+
+
+@pytest.fixture
+def server(shared):
+    shared.mount.extend()
+    return shared
+
+
+def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server):
+    with closing(ClientHost(1, server.mount.network)) as host:
+        host.extra |= {"HOME": str(host.base), "XDG_CONFIG_HOME": str(host.base / ".config")}
+        host.extra["PATH"] = f"{BIN}:{os.environ['PATH']}"
+        (host.base / ".ssh").mkdir()
+        (host.base / ".ssh/id_ed25519.pub").write_text(new_key() + "\r\n")
+        login = "login", f"localhost:{server.port}", "--user", "ann", "--ca-cert", server.certificate, "--git"
+        host.aspen(*login, stdin=b"secret")
+        steps = "".join(re.findall(r"```sh\n(.*?)```", MANUAL.partition("## Name and")[2], re.DOTALL))
+        printed = ""
+        for step in steps.replace("~", str(host.base)).replace("policy.toml", f"{host.base}/p").splitlines():
+            command, _, file = step.partition(" > ")
+            printed += (output := host.aspen(*shlex.split(command)[1:])).decode()
+            if file:
+                Path(file).write_bytes(output)
+        for expected in (
+            r"SHA256:\S+ +20.* laptop",
+            r"ci +read team/\*; checks team/app",
+            server.url("ann/ideas"),
+        ):
+            assert re.search(expected, printed), printed
+        assert "not sent" in host.refused("account", "key", "add", "-", stdin=PRIVATE.encode())
+        assert "create and sudo on forge/bob/a" in host.refused("forge", "create", "bob/a")
+
+        host.aspen("forge", "create", "team/app")
+        token = host.aspen("account", "token", "create", "laptop", "--write", "team/app").decode().strip()
+        work, url = make(host.base / "work", 1), server.url("team/app", token)
+        server.git(work, "push", url, "HEAD:refs/heads/main")
+        for number, method in enumerate(("squash", "merge"), 1):
+            server.git(work, "checkout", "-b", method, "main")
+            commit(work, method, "1\n")
+            server.git(work, "push", url, "HEAD:refs/for/main", "-o", f"topic={method}")
+            ann = browse(server)
+            ann.submit(ann.get("/sign-in"), "Sign in with a token", token=token)
+            ann.submit(ann.get(f"/forge/team/app/-/patches/{number}"), "merge", method=method)
+        server.git(work, "fetch", url, "main")
+        log = server.git(work, "log", "-2", "--first-parent", "--format=%an|%cn <%ce>", "FETCH_HEAD").split(
+            "\n"
+        )
+        assert [line.partition("|")[2] for line in log] == ["Ann Lee <ann@example.org>"] * 2
+        assert [line.startswith("Ann Lee|") for line in log] == [True, False]
+
+        server.mount.aspen("identity", "disable", "ann")
+        fetch = "env", "-u", "GIT_SSL_CAINFO", "git", "ls-remote", server.url("team/app")
+        for said in (
+            host.refused("account", "show"),
+            host.refused(*login, stdin=b"secret"),
+            host.run(*fetch, check=False).stderr.decode(),
+            ann.get("/forge", 401).text("*[@role='alert']"),
+        ):
+            assert ("is disabled" in said, "aspen login" in said) == (True, False), said
+        assert "invalid username" in host.refused(*login, stdin=b"wrong")
+
+
+def test_a_local_user_needs_no_login(server):
+    def nobody(*words):
+        command = "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", BIN / "aspen", *words
+        options = {"env": server.mount.environment, "cwd": "/", "text": True, "timeout": 60}
+        return subprocess.run(command, capture_output=True, check=False, **options)
+
+    assert nobody("forge", "create", "nobody/a").stdout == f"{server.mount.mountpoint}/forge/nobody/a.git\n"
+    assert "create and sudo" in nobody("forge", "create", "a").stderr
+    assert 'admins = ["nobody"]' in nobody("forge", "policy", "nobody/a").stdout
+    token = nobody("account", "token", "create", "t", "--read", "nobody/*").stdout.strip()
+    server.git(server.mount.base, "ls-remote", server.url("nobody/a", token))
+    assert (
+        json.loads(server.mount.aspen("account", "token", "list", "--of", "nobody", "--json"))[0]["name"]
+        == "t"
+    )
+
+
+def browse(server):
+    class Trusting(Visitor):
+        def request(self, method, address, **options):
+            return super().request(method, address, verify=server.certificate, **options)
+
+    return Trusting(f"https://localhost:{server.port}")
+
+
+def test_the_pages_do_the_same(server):
+    bob, key = browse(server), new_key()
+    page = bob.submit(bob.get("/account", 401), "Sign in", username="bob", password="secret")
+    page = bob.submit(page, "set", full_name="Bob & Co", email="bob@example.org")
+    assert page.form("set")[1]["full_name"] == "Bob & Co"
+    assert "b3Blbn" not in bob.submit(page, "add-key", 400, key=PRIVATE).response.text
+    page = bob.submit(page, "add-key", key=f"{key[:40]}\n{key[40:]} <b>\n")
+    assert page.texts("#keys//strong") == ["<b>"]
+    assert not bob.submit(page, "remove-key").all("#keys//strong")
+    page = bob.submit(
+        page, "create-token", name="ci", scope="read", repositories="bob/*, team/app", ttl="86400"
+    )
+    token = page.text("#new-token")
+    assert token not in bob.get("/account").response.text
+
+    page = bob.submit(
+        bob.get(bob.get("/forge").link("New repository")), "Create repository", folder="bob/", name="a"
+    )
+    server.git(server.mount.base, "ls-remote", server.url("bob/a", token))
+    bob.submit(bob.get("/account"), "revoke-token")
+    server.git(server.mount.base, "ls-remote", server.url("bob/a", token), fails=True)
+    first = bob.get(page.link("Settings"))
+    assert "lose this role" in bob.submit(first, "access", 400, admins="bbo").text()
+    page = bob.submit(first, "access", writers="bob, @developers ann")
+    assert "meanwhile" in bob.submit(first, "access", 409).text()
+    page = bob.submit(page, "rule", refs="main", approvals="2", checks="unit tests\n\nlint")
+    page = bob.submit(page, "general", description="Mine", branch="trunk")
+    shown = server.call("forge.show", name="bob/a")
+    assert [shown[name] for name in ("readers", "writers", "branch", "description")] == [
+        [], ["bob", "@developers", "ann"], "trunk", "Mine"
+    ]  # fmt: skip
+    assert [(one["refs"], one["approvals"], one["checks"]) for one in shown["rules"]] == [
+        ("refs/heads/main", 2, ["unit tests", "lint"])
+    ]
+    page = bob.submit(page, "remove-rule")
+    assert not server.call("forge.show", name="bob/a")["rules"]
+    page = bob.get(bob.submit(page, "rename", new_name="bob/b").link("Settings"))
+    bob.submit(page, "delete", 400, confirmation="bob/a")
+    bob.submit(page, "delete", confirmation="bob/b")
+    assert not server.call("forge.list", folder="bob")
+    others = f"/forge/{server.create()}"
+    assert "Settings" not in bob.get(others).texts("a")
+    bob.get(f"{others}/-/settings", 403)
