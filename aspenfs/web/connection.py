@@ -25,6 +25,7 @@ from aspenfs.limits import (
 )
 
 _RECEIVE_BYTES: Final = 1 << 16
+_BULK_BYTES: Final = 1 << 19  # hypercorn queues ten pieces of a body
 _ZERO: Final = bytes(4)  # an int, for ioctl(2)
 
 
@@ -83,6 +84,7 @@ class HttpConnection:
         self.peer = peer
         self.evictable_at_s = inf
         self.is_secured = False
+        self._receive_bytes = _RECEIVE_BYTES
         self._is_kept_alive = False
         self._plain, self._transport = stream, _Transport(stream)
         self._stream: _Transport | trio.SSLStream[_Transport] = self._transport
@@ -99,6 +101,11 @@ class HttpConnection:
 
     def end_request(self) -> None:
         self.evictable_at_s = trio.current_time() + HTTP_REST_S
+        self._receive_bytes = _RECEIVE_BYTES
+
+    def expect_bulk(self) -> None:
+        """Reads the rest of this request in large pieces. They take memory, so first check who sends it."""
+        self._receive_bytes = _BULK_BYTES
 
     def is_quiet(self) -> bool:
         """Returns whether the connection is idle: the daemon waits to read, and both socket buffers are
@@ -135,7 +142,15 @@ class HttpConnection:
         """Returns the next bytes, or b"" at the end of the stream. Raises BrokenResourceError or
         ClosedResourceError.
         """
-        return bytes(await self._stream.receive_some(_RECEIVE_BYTES))
+        stream, size = self._stream, self._receive_bytes
+        pieces = [await stream.receive_some(size)]
+        if size == _BULK_BYTES and isinstance(stream, trio.SSLStream):
+            # trio decrypts one record of 16 KiB for each turn of the loop, and has no public way to the
+            # others that it has received. After an error its next call fails too.
+            with suppress(ssl.SSLError):
+                while pieces[-1] and (size := size - len(pieces[-1])):
+                    pieces.append(stream._ssl_object.read(size))  # noqa: SLF001 – see above
+        return b"".join(pieces)
 
     async def write(self, data: bytes) -> None:
         """Sends all of `data`. Raises the same errors as `read`, also if the client does not read in time."""
@@ -149,16 +164,17 @@ class HttpConnection:
             self._turn.release()
 
     async def _write(self, data: bytes) -> None:
-        sent = 0 if self.is_secured else self._write_now(data[:HTTP_SEND_BYTES])
-        while sent < len(data):
+        rest = memoryview(data)
+        while rest := rest if self.is_secured else rest[self._write_now(rest) :]:
             with trio.move_on_after(HTTP_SEND_S) as time_limit:
-                await self._stream.send_all(data[sent : sent + HTTP_SEND_BYTES])
+                await self._stream.send_all(rest[:HTTP_SEND_BYTES])
             if time_limit.cancelled_caught:
                 self.abort()
                 raise trio.BrokenResourceError("the client reads nothing")
-            sent += HTTP_SEND_BYTES
+            if not (rest := rest[HTTP_SEND_BYTES:]):
+                return
 
-    def _write_now(self, data: bytes) -> int:
+    def _write_now(self, data: memoryview) -> int:
         """Writes as much as the socket accepts without blocking, usually everything, and returns the byte
         count.
         """

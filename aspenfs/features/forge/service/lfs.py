@@ -21,6 +21,7 @@ from aspenfs.limits import CHUNK_BYTES_MAX, GIB, KIB
 from aspenfs.seams import Clock
 
 _INLINE_BYTES: Final = 64 * KIB  # hashing that much takes less time than a thread's turn
+_QUEUED_CHUNKS: Final = 4  # wait for the hash, so that its thread works while a part is committed
 _BLOBS: Final = 10_000  # that one git prints: at most 10 MiB
 _TIDY_S: Final = 10  # to remove the parts of a failed upload; the maintenance removes the rest
 _SLICE_BYTES: Final = 256 * KIB  # of a listing: a regular expression holds the interpreter's lock
@@ -76,14 +77,19 @@ async def _verify(
     the object of `pointer`.
     """
     digest, size = hashlib.sha256(), 0
-    queue, queued = trio.open_memory_channel[bytes](1)
+    queue, queued = trio.open_memory_channel[bytes](_QUEUED_CHUNKS)
+
+    def update(*pieces: bytes) -> None:
+        for piece in pieces:
+            digest.update(piece)
 
     async def hash_all() -> None:
         async for data in queued:
-            if len(data) > _INLINE_BYTES:
-                await trio.to_thread.run_sync(digest.update, data)
+            waiting = [queued.receive_nowait() for _ in range(queued.statistics().current_buffer_used)]
+            if waiting or len(data) > _INLINE_BYTES:
+                await trio.to_thread.run_sync(update, data, *waiting)
             else:
-                digest.update(data)
+                update(data)
 
     try:
         async with trio.open_nursery() as nursery, queue:

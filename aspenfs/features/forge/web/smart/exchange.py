@@ -22,7 +22,7 @@ class HttpExchange:
         self.is_begun = False  # the answer's status is sent
         self._receive, self._send = receive, send
         self._has_more = True
-        self._buffer = bytearray()
+        self._rest = memoryview(b"")  # of the last piece of the body
         self._encoding = self.request.headers.get("content-encoding", "identity").lower()
         self._inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
 
@@ -30,11 +30,11 @@ class HttpExchange:
 
     async def read(self, size: int) -> bytes:
         """Returns the next `size` bytes of the decoded request body, or fewer at its end."""
-        while len(self._buffer) < size and (piece := await self._decoded()):
-            self._buffer += piece
-        data = bytes(self._buffer[:size])
-        del self._buffer[:size]
-        return data
+        pieces = []
+        while size > 0 and (rest := self._rest or memoryview(await self._decoded())):
+            pieces.append(rest[:size])
+            self._rest, size = rest[size:], size - len(rest)
+        return b"".join(pieces)
 
     async def read_all(self, bytes_max: int) -> bytes:
         """Returns the whole request body. Raises TooLarge beyond `bytes_max`, and InvalidArgument on a

@@ -1,5 +1,6 @@
 """The API of Git LFS below /forge/<repo>.git/info/lfs/: batch, basic transfers and locks (git-lfs,
-docs/api/). The router has checked that the client may read the repository.
+docs/api/). The router has checked that the client may read the repository. The transfer over SSH
+uses the public functions too.
 """
 
 import json
@@ -23,6 +24,7 @@ from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.kv import levels
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
 from aspenfs.web.json_body import parse
+from aspenfs.web.worker import client_of
 
 MEDIA_TYPE: Final = "application/vnd.git-lfs+json"
 BATCH_OBJECTS_MAX: Final = 500  # git-lfs sends 100; they fit a small body
@@ -43,14 +45,14 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     elif (method, path) == ("POST", "objects/batch"):
         result = await _batch(exchange, visitor, repository)
     elif (method, path) == ("GET", "locks"):
-        result = _list_locks(exchange.request.query_params, repository)
+        result = list_locks(exchange.request.query_params, repository)
     elif (method, path) == ("POST", "locks"):
-        status, result = await _lock(await _body(exchange), visitor, repository)
+        status, result = await create_lock(await _body(exchange), visitor, repository)
     elif (method, path) == ("POST", "locks/verify"):
-        result = _verify_locks(await _body(exchange), _pusher(visitor, repository), repository)
+        result = _verify_locks(await _body(exchange), pusher(visitor, repository), repository)
     elif method == "POST" and (matched := _UNLOCK.fullmatch(path)):
         who, force = visitor.changer(repository), (await _body(exchange)).get("force") is True
-        result = {"lock": _shown(await locks.unlock(repository, matched[1], who, force=force))}
+        result = {"lock": describe_lock(await locks.unlock(repository, matched[1], who, force=force))}
     else:
         raise errors.NotFound("Git LFS has no such request")
     if method != "GET" and path not in ("objects/batch", "locks/verify"):
@@ -63,7 +65,8 @@ async def _body(exchange: HttpExchange) -> Json:
     return parse(await exchange.read_all(HTTP_SMALL_BODY_BYTES))
 
 
-def _pusher(visitor: Visitor, repository: Repository) -> Principal:
+def pusher(visitor: Visitor, repository: Repository) -> Principal:
+    """Returns the principal for an upload. Raises AccessDenied or NotPermitted."""
     who, settings = visitor.changer(repository), repository.settings
     if not settings.may_push(who):
         raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
@@ -87,7 +90,7 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     if given.get("hash_algo") not in (None, "", "sha256"):
         raise errors.Conflict("hash_algo: only sha256 is supported")
     if operation == "upload":
-        _pusher(visitor, repository)
+        pusher(visitor, repository)
         await repository.store.require_level(levels.LFS)
     request, answers = exchange.request, []
     # Behind a proxy that ends TLS. The header changes only the answer to the client that has sent it.
@@ -96,7 +99,7 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     for one in objects:
         found: dict[str, Any] = {"oid": one.get("oid"), "size": one.get("size")}
         try:
-            if await _needs_transfer(repository, operation, one):
+            if await needs_transfer(repository, operation, one):
                 found["actions"] = {operation: {"href": base.removesuffix("batch") + one["oid"]}}
         except (errors.InvalidArgument, errors.TooLarge, errors.NotFound) as error:
             found["error"] = {
@@ -107,18 +110,19 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     return {"transfer": "basic", "objects": answers, "hash_algo": "sha256"}
 
 
-async def _needs_transfer(repository: Repository, operation: str, given: Json) -> bool:
+async def needs_transfer(repository: Repository, operation: str, given: Json) -> bool:
+    """Returns whether an object of a batch is to be sent. Raises InvalidArgument, TooLarge or NotFound."""
     pointer = check_pointer(given.get("oid"), given.get("size"))
     is_upload = operation == "upload"
     stored = await repository.lfs.rely_on(pointer.oid) if is_upload else repository.lfs.find(pointer.oid)
     if stored is None and not is_upload:
-        raise _missing(repository, pointer.oid)
+        raise missing_error(repository, pointer.oid)
     if stored is not None and stored.size != pointer.size:
         raise errors.InvalidArgument(f"LFS object {pointer.oid} has {stored.size} bytes, not {pointer.size}")
     return stored is None or not is_upload
 
 
-def _missing(repository: Repository, oid: str) -> errors.NotFound:
+def missing_error(repository: Repository, oid: str) -> errors.NotFound:
     return errors.NotFound(
         f"{repository.settings.name} has no LFS object {oid}: "
         "run `git lfs push --all origin` in a clone that has it"
@@ -126,10 +130,11 @@ def _missing(repository: Repository, oid: str) -> errors.NotFound:
 
 
 async def _upload(exchange: HttpExchange, visitor: Visitor, repository: Repository, oid: str) -> Json:
-    _pusher(visitor, repository)
+    pusher(visitor, repository)
     length = exchange.request.headers.get("content-length", "")
     if not length.isdecimal():
         raise errors.InvalidArgument("an upload needs the header Content-Length")
+    client_of(exchange.request.scope).expect_bulk()
     await lfs.receive(repository, check_pointer(oid, int(length)), exchange.read, visitor.service.forge.clock)
     return {}
 
@@ -137,7 +142,7 @@ async def _upload(exchange: HttpExchange, visitor: Visitor, repository: Reposito
 async def _download(exchange: HttpExchange, repository: Repository, oid: str) -> None:
     stored, headers = repository.lfs.find(oid), exchange.request.headers
     if stored is None:
-        raise _missing(repository, oid)
+        raise missing_error(repository, oid)
     reader, tag = LfsReader(repository.lfs, stored), f'"{oid}"'
     part = _range(headers.get("range", ""), stored.size) if headers.get("if-range", tag) == tag else None
     status, span = (200, range(stored.size)) if part is None else (206 if part else 416, part)
@@ -183,17 +188,17 @@ def _range(header: str, size: int) -> range | None:
 # --- locks ---
 
 
-def _shown(lock: locks.LfsLock) -> Json:
+def describe_lock(lock: locks.LfsLock) -> Json:
     time = datetime.fromtimestamp(lock.locked_ns // 10**9, UTC)
     return {"id": lock.id, "path": lock.path, "locked_at": f"{time:%FT%TZ}", "owner": {"name": lock.owner}}
 
 
-async def _lock(given: Json, visitor: Visitor, repository: Repository) -> tuple[int, Json]:
+async def create_lock(given: Json, visitor: Visitor, repository: Repository) -> tuple[int, Json]:
     who, now_ns = visitor.changer(repository), visitor.service.forge.clock.time_ns()
     lock, is_new = await locks.lock(repository, given.get("path"), who, now_ns)
     if is_new:
-        return 201, {"lock": _shown(lock)}
-    return 409, {"lock": _shown(lock), "message": f"{lock.path} is locked by {lock.owner}"}
+        return 201, {"lock": describe_lock(lock)}
+    return 409, {"lock": describe_lock(lock), "message": f"{lock.path} is locked by {lock.owner}"}
 
 
 def _page(given: Json, repository: Repository) -> tuple[list[locks.LfsLock], Json]:
@@ -204,19 +209,19 @@ def _page(given: Json, repository: Repository) -> tuple[list[locks.LfsLock], Jso
     return found, {"next_cursor": cursor} if cursor else {}
 
 
-def _list_locks(given: Json, repository: Repository) -> Json:
+def list_locks(given: Json, repository: Repository) -> Json:
     path, identity = given.get("path"), given.get("id")
     if not path and not identity:
         found, more = _page(given, repository)
-        return {"locks": list(map(_shown, found)), **more}
+        return {"locks": list(map(describe_lock, found)), **more}
     lock = locks.of_path(repository, path) if path else locks.of_id(repository, str(identity))
-    return {"locks": [_shown(lock)] if lock is not None and identity in (None, "", lock.id) else []}
+    return {"locks": [describe_lock(lock)] if lock is not None and identity in (None, "", lock.id) else []}
 
 
 def _verify_locks(given: Json, who: Principal, repository: Repository) -> Json:
     found, more = _page(given, repository)
     return {
-        "ours": [_shown(lock) for lock in found if locks.is_held_by(lock, who)],
-        "theirs": [_shown(lock) for lock in found if not locks.is_held_by(lock, who)],
+        "ours": [describe_lock(lock) for lock in found if locks.is_held_by(lock, who)],
+        "theirs": [describe_lock(lock) for lock in found if not locks.is_held_by(lock, who)],
         **more,
     }
