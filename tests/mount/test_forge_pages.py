@@ -4,21 +4,25 @@ import io
 import itertools
 import json
 import os
+import re
 import signal
 import tarfile
 import zipfile
 from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
 from aspenfs.client.connection import ControlClient
+from aspenfs.features.forge.cli import remotes
 from tests.browser import ENTER, TAB, Browser, chromium
 from tests.features.forge.gits import commit, git, make, run
 from tests.features.secrets.issuer import Issuer
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
+from tests.mount.test_forge_tracker import says
 from tests.mount.visitors import Document, Visitor
 
 MARKUP: Final = "\"'><i id=leak onclick=x>&"
@@ -488,3 +492,96 @@ def test_pages_fit_a_phone(site: Site, browser: Browser) -> None:
         browser.open(site.url + address)
         assert browser.evaluate("document.documentElement.scrollWidth") == 360, address
     browser.emulate(1280)
+
+
+# --- reviews on lines ---
+
+
+def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Site) -> None:
+    address, work = site.create(files={"app.py": b"a = 1\nb = 2\nc = 3\n"})
+    ann, bob, name = site.ann, site.bob, work.name
+    top, remote = site.mount.mountpoint / "forge" / name, site.url.replace("//", f"//ann:{site.token}@")
+
+    def push(content: str) -> str:
+        commit(work, "app.py", content)
+        return git(work, "push", f"{remote}{address}.git", "HEAD:refs/heads/a+b")
+
+    def asks(line: str, *more: str) -> str:
+        return says(site.mount, line.replace("REPO", name), *more)
+
+    asks("issue create REPO Broken --assignee ann")
+    form = re.search(r"to open a patch from a\+b: (\S+)", push(f"a = 1\nb = {MARKUP}\nc = 3\nd = 4\n"))[1]
+    page = ann.submit(ann.get(form), "Open patch", title="Mend", body="Fixes #1")
+    here = f"{address}/-/patches/2"
+    assert page.response.url == site.url + here
+    assert "proposes this branch already" in ann.get(form).text()
+    assert "no branch" in alert(ann.get(f"{address}/-/patches/new?source=none", 400))
+
+    page = bob.get(f"{here}/changes?view=split")
+    links = [one.attrib["href"] for one in page.all("a[@class='ask']")]
+    page = bob.get(f"{here}/changes" + next(one for one in links if "side=new&line=2" in one))
+    page = bob.submit(page, "thread", 400, body="Kept", line="9")
+    assert page.text("#new-thread//textarea") == "Kept"
+    page = bob.submit(page, "thread", body=f"Why {MARKUP}?")
+    assert "view=split" in page.response.url
+    assert page.all("tr[@class='below']//*[@id='thread-1']")
+    assert asks("review comment REPO 2 app.py:-2 -m Old") == "patch 2: thread 2\n"
+    threads = top / "patches/2/threads"
+    (threads / "NEW").write_text("app.py:4\n\nBy file\n")
+    (threads / "3/comments/new").write_text("Answer")
+    assert sorted(os.listdir(threads / "3/comments")) == ["0003-root.md", "0004-root.md"]
+    assert os.listdir(top / "patches/2/comments") == []
+    waiting = ann.get("/waiting")
+    assert f"{name} · patch #2 by ann" in waiting.text("#mend")
+    assert f"{name} · issue #1" in waiting.text("#assigned")
+    assert f" {name} · " not in bob.get("/waiting").text()
+    Visitor(site.url).get("/waiting", 401)
+    assert re.search(rf"review +{name} +patch +2", asks("review waiting"))
+
+    assert "patch 2 updated (revision 2)" in push("# top\na = 1\nb = 5\nc = 3\nd = 4\n")
+    places = [(threads / f"{one}/position").read_text() for one in (1, 2, 3)]
+    assert places == ["outdated\n", "app.py:-2\n", "app.py:5\n"]
+    interdiff = (top / "patches/2/revisions/2/interdiff").read_text()
+    assert (
+        interdiff
+        == asks("patch diff REPO 2 --since 1")
+        == ann.get(f"{here}/changes?since=1&raw=1").response.text
+    )
+    assert "\n+b = 5\n c = 3\n d = 4\n" in interdiff
+    assert ann.get(f"{here}/changes?since=1").all("tr[@class='below']//*[@id='thread-1']")
+    for page in (ann.get(f"{here}/changes"), ann.get(here)):
+        assert "outdated" in page.text("#thread-1/summary")
+        assert page.texts("#thread-1//td") == ["a = 1", f"b = {MARKUP}"]
+        assert not page.all("#leak")
+    page = ann.submit(page, "resolve", body="Done")
+    assert "resolved by ann" in page.text("#thread-1/summary")
+    assert "2 open threads" in page.text("#merge")
+    (threads / "3/state").write_text("resolved\n")
+    for line in ("reply REPO 2 2 -m Yes", "resolve REPO 2 2", "reopen REPO 2 3"):
+        asks(f"review {line}")
+    [thread] = json.loads(asks("review threads REPO 2 --state open --json"))
+    assert (thread["position"]["line"], thread["origin"]["line"], len(thread["comments"])) == (5, 4, 2)
+    assert "thread 1: app.py:2, resolved by ann, outdated" in asks("review threads REPO 2")
+
+    ann.submit(ann.get(here), "merge", method="squash")
+    assert "closed this with" in ann.get(f"{address}/-/issues/1").text()
+
+
+def test_by_path_a_push_closes_issues_and_an_import_does_not(site: Site) -> None:
+    _, work = site.create(files={})
+    top = site.mount.mountpoint / "forge" / work.name
+    bare, states = Path(f"{top}.git"), []
+    (top / "issues/NEW").write_text("Broken")
+    for is_import in (True, False):
+        git(work, "commit", "--allow-empty", "-m", "Fixes #1")
+        with remotes._closing_no_issues(str(bare)) if is_import else nullcontext():
+            git(work, "push", "origin", "main")
+        states.append((top / "issues/1/state").read_text())
+    assert states == ["open\n", "closed\n"]
+    for branch in ("one", "two"):
+        commit(work, branch, "text")
+        git(work, "push", "origin", f"HEAD:refs/heads/{branch}")
+    (top / "patches/NEW").write_text("one\nBy file\n")
+    assert says(site.mount, f"patch create {work.name} two --into one") == "3\n"
+    found = [(top / "patches" / one).read_text() for one in ("2/title", "2/source", "3/base")]
+    assert found == ["By file\n", "one\n", "one\n"]

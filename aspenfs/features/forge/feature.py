@@ -124,7 +124,7 @@ FEATURE: Final = Feature(
         "review": (
             "aspenfs.features.forge.cli.patch",
             "review",
-            "Verdicts on patches: approve, request changes.",
+            "Reviews of patches: approve, comment on lines.",
         ),
     },
     control=_control,

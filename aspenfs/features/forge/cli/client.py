@@ -19,6 +19,7 @@ from aspenfs.limits import MIB
 from aspenfs.text import decode_text
 
 FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
+GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
 NUMBER: Final = click.IntRange(1, 2**32 - 1)
 _NOT_UTF8: Final = re.compile("[\udc80-\udcff]")  # as Python keeps such bytes of a command line
 Callback = Callable[..., None]
@@ -56,6 +57,16 @@ class TrackerClient:
             click.echo(safe(text))
 
 
+as_user = click.option(
+    "--as",
+    "user",
+    metavar="USER",
+    envvar="ASPEN_FORGE_USER",
+    show_envvar=True,
+    help="Act as this user of the host, with that user's rights.",
+)
+
+
 def on_repository(callback: Callback) -> Callback:
     """Adds the argument REPO, --as and --json to a command, and passes them to it as a `TrackerClient`."""
 
@@ -64,15 +75,7 @@ def on_repository(callback: Callback) -> Callback:
         context = click.get_current_context()
         callback(TrackerClient(context.obj, repo, user, as_json, _kind(context)), **given)
 
-    user = click.option(
-        "--as",
-        "user",
-        metavar="USER",
-        envvar="ASPEN_FORGE_USER",
-        show_envvar=True,
-        help="Act as this user of the host, with that user's rights.",
-    )
-    return click.argument("repo", shell_complete=complete_repository)(user(json_option(call)))
+    return click.argument("repo", shell_complete=complete_repository)(as_user(json_option(call)))
 
 
 def on_item(callback: Callback) -> Callback:
@@ -136,7 +139,10 @@ def complete_repository(context: click.Context, param: click.Parameter, typed: s
 
 
 def _complete_number(context: click.Context, param: click.Parameter, typed: str) -> list[CompletionItem]:
-    state, name = "closed" if context.command.name == "reopen" else "open", context.params.get("repo")
+    is_closed = context.command.name == "reopen" and "thread" not in {
+        one.name for one in context.command.params
+    }
+    state, name = "closed" if is_closed else "open", context.params.get("repo")
     found = _call_for_completion(
         context, "tracker.list", name=name, kind=_kind(context), state=state, limit=500
     ).items

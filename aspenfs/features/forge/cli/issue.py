@@ -70,6 +70,8 @@ def show(asking: TrackerClient, number: int) -> None:
 
 def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield "branch", patch["branch"]
+    if patch.get("source"):
+        yield "source", patch["source"]
     ref = f"refs/patches/{patch['number']}/head"
     yield "head", f"{patch['head'][:12]} (revision {len(patch['revisions'])}, {ref})"
     for one in patch["reviews"]:
@@ -79,6 +81,8 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "review", f"{one['author']}: {one['verdict']}{note}"
     for one in patch["checks"]:
         yield "check", f"{one['name']}: {one['state']} {one['url']}"
+    if patch.get("open_threads"):
+        yield "threads", f"{patch['open_threads']} open"
     if patch["state"] == "open":
         yield "merge", "blocked: " + "; ".join(patch["obstacles"]) if patch["obstacles"] else "allowed"
 
@@ -96,7 +100,8 @@ def _entry(entry: Mapping[str, Any]) -> str:
     start = f"{local_time(entry['created_ns'])}  {entry['author']}"
     if entry["type"] == "comment":
         edited = " (edited)" if entry["edited_ns"] else ""
-        return f"{start} wrote comment {entry['number']}{edited}\n{_quoted(entry['text'])}"
+        thread = f" in thread {entry['thread']}" if entry.get("thread") else ""
+        return f"{start} wrote comment {entry['number']}{thread}{edited}\n{_quoted(entry['text'])}"
     details = "; ".join(
         f"{name}: {value[:12] if name == 'commit' else value}"
         for name, value in entry["details"].items()

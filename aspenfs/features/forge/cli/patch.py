@@ -1,19 +1,37 @@
-"""`aspen patch` and `aspen review`. Patches are opened by `git push`, so no command does that."""
+"""`aspen patch` and `aspen review`. The commands for threads are in `threads.py`."""
 
 import sys
-from typing import Final
 
 import click
 
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_bytes, print_json
 from aspenfs.console.table import aligned, print_table
-from aspenfs.features.forge.cli.client import NUMBER, TrackerClient, on_item, safe, with_text
+from aspenfs.features.forge.cli import threads
+from aspenfs.features.forge.cli.client import (
+    GIT_S,
+    NUMBER,
+    TrackerClient,
+    on_item,
+    on_repository,
+    safe,
+    with_text,
+)
 from aspenfs.features.forge.cli.issue import COMMON, patch_facts
 from aspenfs.text import json_bytes
 
-GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
-
 _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is still the patch's head.")
+
+
+@click.command()
+@on_repository
+@click.argument("branch")
+@click.option("--into", metavar="BRANCH", help="The target.  [default: the default branch]")
+@click.option("--title", metavar="TEXT", help="The title.  [default: from the newest commit]")
+@with_text("The description.  [default: from the newest commit]")
+def create(asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None) -> None:
+    """Open a patch from a pushed branch, and print its number. Later pushes to BRANCH update it."""
+    item = asking.ask("open_patch", source=branch, target=into, title=title, body=text).result
+    asking.print(item, str(item["number"]))
 
 
 @click.command()
@@ -36,9 +54,10 @@ def merge(asking: TrackerClient, number: int, method: str, head: str | None, tex
 @click.command()
 @on_item
 @click.option("--revision", type=NUMBER, metavar="N", help="Of this revision, not of the latest.")
-def diff(asking: TrackerClient, number: int, revision: int | None) -> None:
+@click.option("--since", type=NUMBER, metavar="N", help="Against revision N, without what a rebase brought.")
+def diff(asking: TrackerClient, number: int, revision: int | None, since: int | None) -> None:
     """Print the changes of a patch as a unified diff."""
-    result, parts = asking.ask("diff", wait_s=GIT_S, number=number, revision=revision)
+    result, parts = asking.ask("diff", wait_s=GIT_S, number=number, revision=revision, since=since)
     if result["cut"]:
         raise Failure(
             "the diff is too large", advice=f"`git fetch origin refs/patches/{number}/head` gets it"
@@ -52,10 +71,11 @@ def diff(asking: TrackerClient, number: int, revision: int | None) -> None:
 
 
 @click.group(
-    commands=[merge, diff, *COMMON],
+    commands=[create, merge, diff, *COMMON],
     epilog=f"""\b
 Try:
   git push origin HEAD:refs/for/main      opens a patch, or updates yours
+  aspen patch create team/app login       opens one from the branch login
   aspen patch list team/app
   aspen patch diff team/app 2
   aspen review approve team/app 2 --as bob
@@ -107,15 +127,19 @@ def list_(asking: TrackerClient, number: int) -> None:
         _verdict("request-changes", "Ask for another revision of a patch."),
         _verdict("withdraw", "Take your verdict back."),
         list_,
+        *threads.COMMANDS,
     ],
     epilog=f"""\b
 Try:
   aspen review approve team/app 2 --head 4f2a91c --as bob
   aspen review request-changes team/app 2 -m 'It needs a test.' --as bob
   aspen review list team/app 2
+  aspen review comment team/app 2 src/login.py:12 -m 'This can be None.' --as bob
+  aspen review resolve team/app 2 1
+  aspen review waiting
 
 {EXIT_CODES_HELP}""",
 )
 def review() -> None:
-    """Verdicts on patches. A verdict counts until the next revision is pushed, and never if the reviewer has
-    pushed to the patch."""
+    """Verdicts on patches, and threads on their lines. A verdict counts until the next revision is pushed,
+    and never if the reviewer has pushed to the patch."""

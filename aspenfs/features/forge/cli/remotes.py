@@ -6,7 +6,8 @@ An import runs git as the caller, who can answer its prompts. A mirror is run by
 import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
@@ -76,7 +77,9 @@ def _left_behind(listed: bytes) -> Iterator[str]:
 
 def _fetch(path: str, source: str, public: str, theirs: remotes.RemoteRefs) -> None:
     options = ["--quiet", "--no-write-fetch-head", "--no-tags", *["--progress"] * os.isatty(2)]
-    if _git(path, "--git-dir=.", "fetch", *options, "--", source, *remotes.REFSPECS) is None:
+    with _closing_no_issues(path):
+        fetched = _git(path, "--git-dir=.", "fetch", *options, "--", source, *remotes.REFSPECS)
+    if fetched is None:
         raise Failure(
             f"git could not fetch {public}",
             advice="if the forge refused an object, the reason is in the log that `aspen status` names; "
@@ -87,6 +90,19 @@ def _fetch(path: str, source: str, public: str, theirs: remotes.RemoteRefs) -> N
         raise Failure(
             f"git left out {escape_bytes(min(missing))}", advice=f"it was just deleted, or {remotes.SHALLOW}"
         )
+
+
+@contextmanager
+def _closing_no_issues(path: str) -> Iterator[None]:
+    """Tells the daemon that this user's changes of refs copy a history, and are no pushes."""
+    lock = Path(path, remotes.IMPORT_LOCK)
+    with failures():
+        lock.open("w").close()
+    try:
+        yield
+    finally:
+        with suppress(OSError):  # the daemon drops the locks of a process that has ended
+            lock.unlink()
 
 
 def _git(directory: str, *arguments: str, stdin: bytes | None = None) -> bytes | None:

@@ -19,8 +19,18 @@ from aspenfs.features.forge.core.tracker.issue_store import (
     index_keys,
     listing_of,
     read_item,
+    read_thread,
+    unpack,
 )
-from aspenfs.features.forge.core.tracker.items import ISSUE, KINDS, OPEN, PATCH, STATES, TrackerItem
+from aspenfs.features.forge.core.tracker.items import (
+    ISSUE,
+    KINDS,
+    OPEN,
+    PATCH,
+    STATES,
+    ItemComment,
+    TrackerItem,
+)
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Operation, Record, delete, max_, merge, patch, prefix_end, put
 
@@ -137,6 +147,11 @@ class ForgeRowCheck:
             yield f"{what} has lost the list of its comments", None
         elif sorted(comment_ids(activity.value)) != [key for key, _ in self._below(rows.COMMENT + suffix)]:
             yield f"{what} has other comments than it lists", None
+        if item.kind == PATCH:
+            threads = {read_thread(value).number for _, value in self._below(rows.THREAD + suffix)}
+            named = {ItemComment(0, *unpack(value)).thread for _, value in self._below(rows.COMMENT + suffix)}
+            if threads != named - {0}:
+                yield f"{what} has other threads than its comments name", None
         if item.state == OPEN:  # afterwards an admin may delete them
             for ref, commit in item.own_refs.items():
                 yield from self._expect(rows.REF + identity + ref, commit, printable_ref(ref))

@@ -14,7 +14,7 @@ from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.forge.core.git_runner import GitOutput, GitRunner
+from aspenfs.features.forge.core.git_runner import GitCommand, GitOutput, GitRunner
 from aspenfs.features.forge.core.lfs.pointers import PLAIN_POINTER_BYTES, Pointer, read_pointer
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, TAGS
 from aspenfs.features.forge.core.objects.lookup import GitObjectLocation, GitObjectReader, locate
@@ -39,6 +39,10 @@ _SIGNATURE: Final = re.compile(
     rb"^-----BEGIN (?:PGP SIGNATURE|SSH SIGNATURE|SIGNED MESSAGE)-----$", re.MULTILINE
 )
 _TREE_ENTRY: Final = re.compile(rb"([0-7]{1,7}) ([^\0]*)\0(.{20})", re.DOTALL)
+_HUNK: Final = re.compile(rb"\n@@ -(\d+)(?:,(\d+))? \+\d+(?:,(\d+))? @@")
+_REBASED: Final = "the rebased tree"  # an argument of `_run` that stands for its id
+
+Rebase = tuple[bytes, bytes]  # the commit that a series of commits builds on, and the one that it moves to
 
 
 class GitPerson(NamedTuple):
@@ -307,14 +311,16 @@ class GitHistory:
         bytes_max: int = OUTPUT_BYTES_MAX,
         context: int = 3,
         paths: Sequence[bytes] = (),
+        rebase: Rebase | None = None,
     ) -> GitOutput:
         """Returns the unified diff between two commits. If `old` is None, it is the first parent of `new`.
 
         `binary` includes the changes of binary files, for `git apply`. `context` is the number of lines
-        around a change. `paths`, if given, are the only ones compared.
+        around a change. `paths`, if given, are the only ones compared. With `rebase`, `old` is rebased first;
+        where that conflicts, the old side has git's conflict markers.
         """
         return await self._compare(
-            old, new, "--binary" if binary else f"--unified={context}", bytes_max, paths
+            old, new, "--binary" if binary else f"--unified={context}", bytes_max, paths, rebase
         )
 
     async def stat(self, old: bytes | None, new: bytes) -> GitOutput:
@@ -322,14 +328,48 @@ class GitHistory:
         return await self._compare(old, new, "--stat", OUTPUT_BYTES_MAX)
 
     async def _compare(
-        self, old: bytes | None, new: bytes, form: str, bytes_max: int, paths: Sequence[bytes] = ()
+        self,
+        old: bytes | None,
+        new: bytes,
+        form: str,
+        bytes_max: int,
+        paths: Sequence[bytes] = (),
+        rebase: Rebase | None = None,
     ) -> GitOutput:
         commit = await self.commit(new)
         old = old or next(iter(commit.parents), None)
         base = (await self.commit(old)).id if old and old != EMPTY_TREE else EMPTY_TREE
+        moved = rebase and (base, (await self.commit(rebase[0])).id, (await self.commit(rebase[1])).tree)
+        sides = _REBASED if moved else base, commit.id
         return await self._run(
-            "diff", "--find-renames", form, base, commit.id, paths=paths, bytes_max=bytes_max
+            "diff", "--find-renames", form, *sides, paths=paths, bytes_max=bytes_max, moved=moved
         )
+
+    async def renames(self, old: bytes, new: bytes) -> dict[bytes, bytes]:
+        """Returns the new paths of the files that were renamed between two commits, by their old paths."""
+        sides = [one if one == EMPTY_TREE else (await self.commit(one)).id for one in (old, new)]
+        form = "--find-renames", "--diff-filter=R", "--name-status", "-z"
+        fields = (await self._run("diff", *form, *sides, bytes_max=MIB)).stdout.split(b"\0")[:-1]
+        return dict(zip(fields[1::3], fields[2::3], strict=False))  # the output may be cut
+
+    async def follow_line(self, old: bytes, new: bytes, line: int) -> int:
+        """Returns the number that a line of the blob `old` has in the blob `new`, or 0 if it was changed or
+        removed. Raises TooLarge if more than a MiB of changes comes before it.
+        """
+        if old == new:
+            return line
+        output = await self._run("diff", "--text", "--histogram", "--unified=0", old, new, bytes_max=MIB)
+        shift = 0
+        for hunk in _HUNK.finditer(output.stdout):
+            start, removed, added = map(int, hunk.groups(b"1"))
+            if line < start + (not removed):  # a hunk that removes nothing comes after the line `start`
+                return line + shift
+            if line < start + removed:
+                return 0
+            shift += added - removed
+        if output.cut:
+            raise errors.TooLarge("the file has changed too much to follow a line")
+        return line + shift
 
     async def range_diff(self, old: tuple[bytes, bytes], new: tuple[bytes, bytes]) -> GitOutput:
         """Returns `git range-diff` of two versions of a patch series, each given as (base, head)."""
@@ -375,24 +415,42 @@ class GitHistory:
         paths: Sequence[bytes] = (),
         bytes_max: int = OUTPUT_BYTES_MAX,
         codes: tuple[int, ...] = (0,),
+        moved: tuple[bytes, bytes, bytes] | None = None,
     ) -> GitOutput:
         """Runs git and caches its output. The arguments name no refs, so the cached output never
-        goes stale.
+        goes stale. `moved` has the arguments of `_rebased_tree`, whose result replaces `_REBASED`.
         """
         for path in paths:
             if b"\0" in path or b".." in path.split(b"/"):
                 raise errors.NotFound(f"there is no {path.decode(errors='replace')!r}")
         if paths := [inner for path in paths if (inner := path.strip(b"/"))]:
             arguments = (*arguments, "--", *paths)
-        key = self._repository.cache_key, arguments, bytes_max
+        key = self._repository.cache_key, arguments, bytes_max, moved
         output = _outputs.get(key)
         if output is None:
             plain = "--literal-pathspecs", "--no-replace-objects", "-c", "core.quotePath=false"
-            output = await self._git.run(self._repository, *plain, *arguments, bytes_max=bytes_max)
+            async with self._git.session(self._repository) as git:
+                tree = await _rebased_tree(git, *moved) if moved else b""
+                given = (tree if one is _REBASED else one for one in arguments)
+                output = await git(*plain, *given, bytes_max=bytes_max)
             if output.code not in codes and not output.cut:
                 raise errors.Unavailable(f"git {arguments[0]!s} failed: {output.stderr.strip()[:200]!r}")
             _outputs.keep(key, output, len(output.stdout))
         return output
+
+
+async def _rebased_tree(git: GitCommand, head: bytes, fork: bytes, onto_tree: bytes) -> bytes:
+    """Writes the tree that has the changes of `fork..head` in `onto_tree`, and returns its id.
+
+    A commit of that tree on top of `fork` makes `fork` the merge base, which git before 2.40 cannot be given.
+    Git before 2.38 cannot merge in a bare repository; the result is then `head`.
+    """
+    commit = b"tree %b\nparent %b\nauthor a <a> 1 +0000\ncommitter a <a> 1 +0000\n\n" % (onto_tree, fork)
+    onto = (await git("hash-object", "-t", "commit", "-w", "--stdin", stdin=commit)).stdout.strip()
+    merged = await git("merge-tree", "--write-tree", "--name-only", "--no-messages", onto, head)
+    if merged.code != 129 and not OBJECT_ID.match(merged.stdout):  # 129: wrong usage
+        raise errors.Unavailable(f"git merge-tree failed: {merged.stderr.strip()[:200]!r}")
+    return merged.stdout[:40] or head
 
 
 def header(raw: bytes, name: bytes) -> bytes:

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 
+IMPORT_LOCK: Final = "objects/import.lock"  # in a bare repository: its owner's changes close no issues
 NAMESPACES: Final = (b"refs/heads/", b"refs/tags/", b"refs/notes/")
 REFSPECS: Final = tuple(f"+{one.decode()}*:{one.decode()}*" for one in NAMESPACES)
 PROTOCOLS: Final = ("file", "git", "http", "https", "ssh", "aspen")

@@ -22,6 +22,7 @@ from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
+from aspenfs.features.forge.core.tracker.waiting import WaitingIndex
 from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.kv import levels
@@ -67,6 +68,7 @@ class Forge:
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
         self._open: dict[bytes, Repository] = {}
         self._snapshot = snapshot
+        self.waiting = WaitingIndex(store, self.by_id, chunks.yield_to_loop)
 
     def as_of(self, old: Store, clock: Clock) -> "Forge":
         """Returns the repositories in `old`, which reads a snapshot of this store. Use them only to read."""
@@ -79,6 +81,7 @@ class Forge:
         for event in events:
             key = event.key
             if key.startswith(rows.KEYSPACE):
+                self.waiting.note(key)
                 has_id = key[:3] not in (rows.NAME, rows.REDIRECT)
                 found = self._open.get(key[3 : 3 + rows.ID_BYTES]) if has_id else None
                 if found is not None:
@@ -91,6 +94,7 @@ class Forge:
         """Drops the cached repositories, and reloads those that a task such as a push or a mirror still
         holds.
         """
+        self.waiting.forget()
         held = WeakValueDictionary(self._open)
         self._open.clear()
         for identity, repository in held.items():

@@ -44,7 +44,7 @@ def decoder(store: Store) -> EventDecoder:
                 if kind == rows.REF and change.new != change.old and change.key[_ID_END:] != b"HEAD":
                     events.append(_of_ref(name.decode(), change, user))
                 elif kind in (rows.EVENT, rows.COMMENT) and change.old is None:
-                    events.append(_of_item(name.decode(), _item_kind(store, entry, change), change))
+                    events.append(_of_item(store, name.decode(), _item_kind(store, entry, change), change))
         return events
 
     return EventDecoder((rows.KEYSPACE,), ("forge.",), ("forge/",), decode, names.forget)
@@ -92,10 +92,13 @@ def _item_kind(store: Store, entry: JournalEntry, change: Change) -> str:
     return str(_leading(value[8:], 2)[1]) if value else items.ISSUE
 
 
-def _of_item(repository: str, kind: str, change: Change) -> StreamEvent:
+def _of_item(store: Store, repository: str, kind: str, change: Change) -> StreamEvent:
     assert change.new is not None
     if change.key.startswith(rows.COMMENT):
         action, user, details = "commented", _leading(change.new, 1)[0], None
+        # The journal has only the start of a comment. Its thread never changes, so the store can tell.
+        if (record := store.get(change.key)) and (thread := _leading(record.value, 7)[6]):
+            details = {"thread": str(thread)}
     else:
         action, user, _, details = _leading(change.new, 4)
     number = int.from_bytes(change.key[_ID_END:_NUMBER_END])

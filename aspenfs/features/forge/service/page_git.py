@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from aspenfs.features.forge.core.git_runner import GitOutput
+from aspenfs.features.forge.core.git_runner import GitCommand, GitOutput
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit, Sink, stream_git
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
@@ -34,6 +34,11 @@ class PageGit:
     ) -> GitOutput:
         async with self._commands.take():
             return await self._copies.run(repository, *arguments, stdin=stdin, bytes_max=bytes_max)
+
+    @asynccontextmanager
+    async def session(self, repository: Repository) -> AsyncIterator[GitCommand]:
+        async with self._commands.take(), self._copies.session(repository) as git:
+            yield git
 
     async def scan(
         self, repository: Repository, arguments: Sequence[str | bytes], sink: Sink, timeout_s: int

@@ -17,7 +17,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
-from aspenfs.features.forge.core.git_runner import GitOutput
+from aspenfs.features.forge.core.git_runner import GitCommand, GitOutput
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit, capture_git, stream_git
 from aspenfs.features.forge.service.pack_cache import (
@@ -72,8 +72,13 @@ class RepositoryCache:
     async def run(
         self, repository: Repository, *arguments: str | bytes, stdin: bytes = b"", bytes_max: int = 16 * MIB
     ) -> GitOutput:
+        async with self.session(repository) as git:
+            return await git(*arguments, stdin=stdin, bytes_max=bytes_max)
+
+    @asynccontextmanager
+    async def session(self, repository: Repository) -> AsyncIterator[GitCommand]:
         async with self._turns.take(), self.of(repository) as path:
-            return await capture_git(path, *arguments, stdin=stdin, bytes_max=bytes_max, timeout_s=RUN_S)
+            yield partial(capture_git, path, timeout_s=RUN_S)
 
     @asynccontextmanager
     async def _place(self) -> AsyncIterator[Path]:

@@ -1,8 +1,8 @@
 """The control methods for issues, patches, reviews, checks, the policy and the reflog.
 
-Every method takes `name`, the repository, and optionally `user`, the account to act as. That is safe because
-the socket admits only root and the owner of the state directory, who could write any row anyway. Long results
-are streamed as items.
+Every method but `waiting` takes `name`, the repository. All take `user`, the account to act as. That is safe
+because the socket admits only root and the owner of the state directory, who could write any row anyway. Long
+results are streamed as items.
 """
 
 import pwd
@@ -14,13 +14,26 @@ from typing import Any, Final, TypeVar
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core import policy_file
-from aspenfs.features.forge.core.history import EMPTY_TREE, GitHistory
+from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import HEADS, TAGS, printable_ref
+from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs import reflog
-from aspenfs.features.forge.core.tracker.items import KINDS, MERGE, PATCH, ItemComment, TrackerItem
+from aspenfs.features.forge.core.tracker.items import (
+    KINDS,
+    MERGE,
+    OPEN,
+    PATCH,
+    ItemComment,
+    LinePosition,
+    PatchRevision,
+    ReviewThread,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position, revision_of
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.limits import CONTROL_PAGE_BYTES
+from aspenfs.text import json_bytes
 
 T = TypeVar("T")
 
@@ -30,13 +43,13 @@ class _Request:
 
     def __init__(self, service: ForgeService, call: Call) -> None:
         self.forge, self.call = service.forge, call
-        user = self.get("user", "")
-        self.who = service.people.who(_uid(user) if user else call.uid)
+        self.who = _who(service, call)
         self.repository = self.forge.find(self.get("name", ""))
         if not self.repository.settings.may_read(self.who):
             raise errors.NotPermitted(f"{self.repository.settings.name}: {self.who.name} is not a reader")
         self.tracker = self.forge.tracker(self.repository)
         self.history = GitHistory(self.repository, service.host.git)
+        self.changes = PatchChanges(self.repository, service.host.git)
 
     def optional(self, name: str, kind: type[T]) -> T | None:
         value = self.call.params.get(name)
@@ -55,12 +68,22 @@ class _Request:
     def item(self) -> TrackerItem:
         return self.tracker.item(self.get("number", 0), self.optional("kind", str))
 
+    def revision(self, name: str = "revision") -> PatchRevision:
+        return revision_of(self.tracker.item(self.get("number", 0), PATCH), self.optional(name, int))
+
     async def commit(self) -> str:
         return (await self.history.resolve(self.get("commit", "").encode())).id.decode()
 
     async def send(self, values: Iterable[Any]) -> None:
         for value in values:
             await self.call.item(value)
+
+
+def _who(service: ForgeService, call: Call) -> Principal:
+    user = call.params.get("user")
+    if user is not None and not isinstance(user, str):
+        raise errors.InvalidArgument(f"user must be str, not {type(user).__name__}")
+    return service.people.who(_uid(user) if user else call.uid)
 
 
 def _uid(user: str) -> int:
@@ -74,7 +97,7 @@ def _uid(user: str) -> int:
 
 def _summary(item: TrackerItem) -> dict[str, Any]:
     names = ["number", "kind", "title", "state", "author", "labels", "assignees", "comment_count"]
-    names += ["branch", "topic", "head", "merged_as"] if item.kind == PATCH else []
+    names += ["branch", "topic", "source", "head", "merged_as"] if item.kind == PATCH else []
     return {name: getattr(item, name) for name in (*names, "created_ns", "updated_ns")}
 
 
@@ -90,6 +113,7 @@ def _details(request: _Request) -> dict[str, Any]:
             for review in item.reviews
         ]
         found["checks"] = [check._asdict() for check in tracker.checks(item.head)]
+        found["open_threads"] = sum(thread.state == OPEN for thread in tracker.threads(item.number))
         found["obstacles"] = tracker.obstacles(item)
     return found
 
@@ -120,6 +144,12 @@ async def _open(request: _Request) -> dict[str, Any]:
     return _summary(await request.tracker.open_issue(request.who, title, body, labels, assignees))
 
 
+async def _open_patch(request: _Request) -> dict[str, Any]:
+    branches = request.get("source", ""), request.get("target", "")
+    texts = request.optional("title", str), request.optional("body", str)
+    return _summary(await request.tracker.open_patch(request.who, *branches, *texts))
+
+
 async def _edit(request: _Request) -> dict[str, Any]:
     fields = {name: request.optional(name, str) for name in ("title", "body", "state")}
     expected = request.optional("expected", dict)
@@ -142,6 +172,45 @@ async def _comment(request: _Request) -> dict[str, Any]:
     return (await request.tracker.edit_comment(number, replaced, request.who, text))._asdict()
 
 
+def _position(position: LinePosition) -> dict[str, Any]:
+    return {**json_bytes("path", position.path), "side": position.side, "line": position.line}
+
+
+def _thread(thread: ReviewThread) -> dict[str, Any]:
+    anchor, names = thread.anchor, ("number", "state", "resolved_by", "author", "created_ns")
+    origin = {"revision": anchor.revision, "commit": anchor.commit, "context": anchor.context}
+    return {name: getattr(thread, name) for name in names} | {"origin": _position(anchor.position) | origin}
+
+
+async def _threads(request: _Request) -> None:
+    """Sends each thread, followed by its comments."""
+    revision, number, state = request.revision(), request.item().number, request.optional("state", str)
+    threads = [one for one in request.tracker.threads(number) if state in (None, one.state)]
+    comments = request.tracker.thread_comments(number)
+    positions = await request.changes.positions(threads, revision)
+    for thread in threads:
+        position = positions[thread.number]
+        await request.call.item(_thread(thread) | {"position": position and _position(position)})
+        await request.send(comment._asdict() for comment in comments[thread.number])
+
+
+async def _open_thread(request: _Request) -> dict[str, Any]:
+    anchor = await request.changes.anchor(request.revision(), parse_position(request.get("position", "")))
+    number, text = request.item().number, request.get("text", "")
+    return (await request.tracker.open_thread(number, request.who, anchor, text))._asdict()
+
+
+async def _reply(request: _Request) -> dict[str, Any]:
+    number, text, thread = request.item().number, request.get("text", ""), request.get("thread", 0)
+    return (await request.tracker.add_comment(number, request.who, text, thread))._asdict()
+
+
+async def _thread_state(request: _Request) -> dict[str, Any]:
+    number, thread = request.item().number, request.get("thread", 0)
+    state, text = request.get("state", ""), request.get("text", "")
+    return _thread(await request.tracker.set_thread_state(number, thread, request.who, state, text))
+
+
 async def _review(request: _Request) -> dict[str, Any]:
     verdict, head, text = request.get("verdict", ""), request.optional("head", str), request.get("text", "")
     await request.tracker.review(request.item().number, request.who, verdict, head, text)
@@ -160,13 +229,8 @@ async def _merge(request: _Request) -> dict[str, Any]:
 
 
 async def _diff(request: _Request) -> dict[str, bool]:
-    patch = request.tracker.item(request.get("number", 0), PATCH)
-    wanted = request.get("revision", len(patch.revisions))
-    if not 0 < wanted <= len(patch.revisions):
-        raise errors.NotFound(f"patch {patch.number} has the revisions 1 to {len(patch.revisions)}")
-    revision, history = patch.revisions[wanted - 1], request.history
-    base, commit = [await history.commit(one.encode()) for one in (revision.base, revision.commit)]
-    output = await history.diff(await history.merge_base(base, commit) or EMPTY_TREE, commit.id)
+    since = None if request.optional("since", int) is None else request.revision("since")
+    output = await request.changes.diff(request.revision(), since)
     starts = range(0, len(output.stdout), CONTROL_PAGE_BYTES)
     await request.send(output.stdout[at : at + CONTROL_PAGE_BYTES] for at in starts)
     return {"cut": output.cut}
@@ -201,7 +265,8 @@ _Method = Callable[[_Request], Awaitable[Any]]
 _METHODS: Final[Mapping[str, _Method]] = {
     "list": _list, "show": _show, "open": _open, "edit": _edit, "comment": _comment,
     "label": partial(_triage, True), "assign": partial(_triage, False),
-    "review": _review, "merge": _merge, "diff": _diff,
+    "review": _review, "merge": _merge, "diff": _diff, "open_patch": _open_patch,
+    "threads": _threads, "open_thread": _open_thread, "reply": _reply, "thread_state": _thread_state,
     "checks": _checks, "policy": _policy, "reflog": _reflog,
 }  # fmt: skip
 
@@ -211,4 +276,13 @@ def tracker_commands(service: ForgeService) -> Mapping[str, Command]:
         await service.forge.store.barrier()
         return await method(_Request(service, call))
 
-    return {f"tracker.{name}": Command(partial(handle, method)) for name, method in _METHODS.items()}
+    async def waiting(call: Call) -> None:
+        await service.forge.store.barrier()
+        who = _who(service, call)
+        found = await service.forge.waiting.of(who, lambda repository: repository.settings.may_read(who))
+        for reason, some in found.items():
+            for one in some:
+                await call.item({"reason": reason, **one._asdict()})
+
+    commands = {f"tracker.{name}": Command(partial(handle, method)) for name, method in _METHODS.items()}
+    return commands | {"tracker.waiting": Command(waiting)}

@@ -1,5 +1,6 @@
 """The forge's pages, git's HTTP and control methods in one process: limits, refusals, a failing git."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -271,7 +272,7 @@ async def test_output_of_git_that_was_cut_or_failed_is_not_shown(
     served, output = Served(team, tmp_path, monkeypatch), Mock(code=0, cut=True, stdout=b"", stderr="")
     await served.secrets.init()
     head = await team.propose(files={b"f": b"cut"})
-    monkeypatch.setattr(RepositoryCache, "run", AsyncMock(return_value=output))
+    monkeypatch.setattr(RepositoryCache, "session", lambda *_: nullcontext(AsyncMock(return_value=output)))
     for page in (f"commit/{head}?raw=1", f"blame/{head}/f"):
         assert (await served(f"/forge/r/-/{page}")).startswith("413 ")
     with pytest.raises(errors.TooLarge):

@@ -25,12 +25,21 @@ from aspenfs.features.forge.core.refs import default_branch, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.closing import CLOSING_OPERATIONS, find_closed, plan_closed
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore, head_mark
-from aspenfs.features.forge.core.tracker.items import MERGED, OPEN, ItemEvent, PatchPushResult, TrackerItem
+from aspenfs.features.forge.core.tracker.items import (
+    MERGED,
+    OPEN,
+    SOURCE_MARK,
+    ItemEvent,
+    PatchPushResult,
+    TrackerItem,
+)
 from aspenfs.features.forge.core.tracker.patch_push import (
     SEARCHED_COMMITS_MAX,
     PatchPush,
     PendingChangeLookup,
+    follow_source,
 )
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
@@ -40,13 +49,17 @@ __all__ = ["CHANGES_MAX", "RefChange", "RefUpdateResult", "change_refs", "check_
 
 CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
 SYMBOLIC_REFS_MAX: Final = 200  # each change under a policy with rules follows all of them
+_REFLOG_OPERATIONS: Final = 4
 
 
 class RefUpdateResult(NamedTuple):
-    """The result of a ref update: the store's revision, and the patches that it opened, updated or merged."""
+    """The result of a ref update: the store's revision, the patches that it opened, updated or merged, and
+    the numbers of the issues that it closed.
+    """
 
     revision: int
     patches: tuple[PatchPushResult, ...] = ()
+    closed: tuple[int, ...] = ()
 
 
 async def change_refs(
@@ -57,12 +70,16 @@ async def change_refs(
     options: Sequence[str] = (),
     *,
     merging: TrackerItem | None = None,
+    closes: bool = False,
+    source: str = "",
 ) -> RefUpdateResult:
     """Updates all of the given refs or none. Returns once the store has accepted the transaction
     (`Store.txn`).
 
     `options` are git's push options, used for refs/for/. Only `Tracker.merge` passes `merging`: the patch
-    from whose head it made the new commit.
+    from whose head it made the new commit. With `closes`, commits that are merged or reach the default branch
+    close the issues that they name; copies of a history, such as mirrors, leave it out. `source` is as for
+    `PatchPush`.
 
     Raises Stale if a ref's value is not `old`, NotPermitted if the policy forbids the update, InvalidArgument
     for an invalid name or a missing object, AlreadyExists if a name conflicts with another ref, and
@@ -70,20 +87,25 @@ async def change_refs(
     """
     after = _values_after(changes)
     proposals = {
-        one.name: PatchPush(repository, one, who, options) for one in changes if one.name.startswith(FOR)
+        one.name: PatchPush(repository, one, who, options, source=source)
+        for one in changes
+        if one.name.startswith(FOR)
     }
     retry = retry_of("a ref")
     while retry.attempt():
         attempt = _Attempt(repository, who, now_ns, after)
-        plan = await attempt.plan(changes, proposals, merging)
+        plan = await attempt.plan(changes, proposals, merging, follows=True, closes=closes)
         result = await repository.chunks.txn(plan.compares, plan.operations, {})
         if result.succeeded:
             break
     # The refs have changed, whatever happens now. A patch that stays open is settled by merging it.
     with suppress(errors.AspenError):
+        for number, commit in attempt.closing.items():
+            if await _close_issue(repository, number, commit, who, now_ns):
+                attempt.closed.append(number)
         for change in attempt.with_patches:
             attempt.patches += await _mark_contained_patches_merged(repository, change, who, now_ns)
-    return RefUpdateResult(result.revision, tuple(attempt.patches))
+    return RefUpdateResult(result.revision, tuple(attempt.patches), tuple(attempt.closed))
 
 
 async def check_refs(
@@ -127,9 +149,17 @@ class _Attempt:
         self._written: list[RefChange] = []
         self.patches: list[PatchPushResult] = []
         self.with_patches: list[RefChange] = []  # of branches that have open patches
+        self.closed: list[int] = []
+        self.closing: dict[int, str] = {}  # issues for which the transaction has no room, with their commits
 
     async def plan(
-        self, changes: Sequence[RefChange], proposals: Mapping[bytes, PatchPush], merging: TrackerItem | None
+        self,
+        changes: Sequence[RefChange],
+        proposals: Mapping[bytes, PatchPush],
+        merging: TrackerItem | None,
+        *,
+        follows: bool = False,
+        closes: bool = False,
     ) -> TxnBuilder:
         for count, change in enumerate(changes, 1):
             if not count % 16:
@@ -138,8 +168,53 @@ class _Attempt:
                 await self._propose(change, proposals[change.name])
             else:
                 await self._change(change, merging)
+        branches = [
+            one for one in changes if one.name.startswith(HEADS) and OBJECT_ID.fullmatch(one.new or b"")
+        ]
+        for change in branches if follows else ():
+            await self._follow(change)
         self._settle_default_branch()
+        for change in branches if closes else ():
+            await self._close_issues(change)
         return self._finish()
+
+    async def _follow(self, change: RefChange) -> None:
+        """Adds a revision to each open patch that follows the branch, unless this update merges it."""
+        issues, source = self._issues, change.name.removeprefix(HEADS).decode(errors="replace")
+        if change.old == change.new:
+            return
+        numbers = issues.following(source)
+        # No patch may be opened from the branch meanwhile. That changes refs, so `_all_refs_same` covers it.
+        if numbers:
+            self._refs_same.append(unchanged(issues.store, rows.COUNTS + self._repository.id))
+        elif change.old is not None:
+            self._refs_same.append(issues.none_marked(b"", SOURCE_MARK + source))
+        for number in numbers:
+            if all(pushed.number != number for pushed in self.patches):
+                target = issues.item(number).ref
+                base = self._after.get(target, self._repository.refs.get(target)) or b""
+                changes, pushed = await follow_source(
+                    issues, self._plan, number, change, base, self._who, self._now_ns
+                )
+                self._written += changes
+                self.patches.append(pushed)
+
+    async def _close_issues(self, change: RefChange) -> None:
+        """Closes the issues that a merged patch or the new commits of the default branch name."""
+        issues, name = self._issues, change.name
+        merged = [one.number for one in self.patches if (one.ref, one.action) == (name, "merged")]
+        is_default = change.old != change.new and name == symbolic_ref_chain(self._repository, b"HEAD")[-1]
+        if not (merged or is_default) or not OBJECT_ID.fullmatch(change.old or b""):
+            return
+        found = await find_closed(issues, change, issues.item(merged[0]) if merged else None)
+        for number, commit in found.items():
+            used = max(len(self._plan.operations) + len(self._written), len(self._plan.compares))
+            if number in self.closed:
+                continue
+            if used + CLOSING_OPERATIONS + _REFLOG_OPERATIONS > TXN_OPS_MAX:
+                self.closing[number] = commit
+            elif plan_closed(issues, self._plan, number, commit, self._who, self._now_ns):
+                self.closed.append(number)
 
     async def _propose(self, change: RefChange, proposal: PatchPush) -> None:
         if not self._settings.may_push(self._who):
@@ -292,6 +367,17 @@ def _plan_merged(
     event = ItemEvent("merged", who.name, now_ns, {"commit": commit})
     ledger.write(plan, patch, patch._replace(state=MERGED, merged_as=commit), [event])
     return PatchPushResult(patch.ref, patch.number, len(patch.revisions), "merged")
+
+
+async def _close_issue(repository: Repository, number: int, commit: str, who: Principal, now_ns: int) -> bool:
+    retry = retry_of("an issue")
+    while retry.attempt():
+        repository.settings.check_exists()
+        plan = TxnBuilder([repository.same_settings()])
+        is_open = plan_closed(IssueStore(repository), plan, number, commit, who, now_ns)
+        if not is_open or (await repository.store.txn(plan.compares, plan.operations)).succeeded:
+            break
+    return is_open
 
 
 async def _mark_contained_patches_merged(

@@ -5,7 +5,8 @@ checked in `tracker.py`. The layout is in docs/dev/design/forge-tracker.md.
 """
 
 import struct
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
@@ -28,7 +29,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
-from aspenfs.features.forge.core.txn_builder import TxnBuilder
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, unchanged
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.kv import types as kv
 from aspenfs.kv.types import Compare, prefix_end
@@ -41,6 +42,7 @@ COMMENTS_BYTES_MAX: Final = 4 * MIB  # of one item: all are read at once
 EVENTS_KEPT: Final = 1_000  # of one item
 COMMENT_ID_BYTES: Final = 8
 ACTIVITY: Final = struct.Struct("<qqq")  # updated_ns, comments, their bytes; then the id of each comment
+FOLLOWERS_MAX: Final = 4  # open patches of one source branch: its push updates all in one transaction
 CONTEXT_LINES: Final = 4  # that a thread keeps
 CONTEXT_CHARS_MAX: Final = 300  # of each of them
 _STEP: Final = 100  # items that a listing reads between two yields to the loop
@@ -145,6 +147,18 @@ class IssueStore:
         start = self.key(rows.THREAD, number)
         return [read_thread(record.value) for _, record in self.store.range(start, prefix_end(start))]
 
+    def thread_comments(self, number: int) -> Mapping[int, list[ItemComment]]:
+        """Returns a patch's comments by the number of their thread."""
+        found = defaultdict[int, list[ItemComment]](list)
+        for comment in self.comments(number):
+            found[comment.thread].append(comment)
+        return found
+
+    def thread_count(self, number: int) -> int:
+        start = self.key(rows.THREAD, number)
+        last = self.store.range(start, prefix_end(start), limit=1, keys_only=True, reverse=True)
+        return int.from_bytes(last[0][0][-4:]) if last else 0
+
     def thread(self, number: int, thread_number: int) -> ReviewThread:
         is_valid = 0 < number < NUMBER_MAX and 0 < thread_number < NUMBER_MAX
         record = self.store.get(self._thread_key(number, thread_number)) if is_valid else None
@@ -239,6 +253,22 @@ class IssueStore:
         start = _mark_prefix(self.repository.id, ref, mark)
         found = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
         return [int.from_bytes(key[-4:]) for key, _ in found]
+
+    def following(self, source: str) -> list[int]:
+        """Returns the numbers of the open patches that follow the branch `source`."""
+        return self.marked(b"", SOURCE_MARK + source, FOLLOWERS_MAX)
+
+    def check_may_follow(self, plan: TxnBuilder, patch: TrackerItem) -> None:
+        """Raises an error unless `patch` may be open and follow its branch beside the other open patches."""
+        others = [self.item(number) for number in self.following(patch.source) if number != patch.number]
+        for other in others:
+            if other.branch == patch.branch:
+                raise errors.InvalidArgument(
+                    f"patch {other.number} proposes {patch.source} for {patch.branch}"
+                )
+        if len(others) >= FOLLOWERS_MAX:
+            raise errors.TooLarge(f"{FOLLOWERS_MAX} open patches follow {patch.source}: close one of them")
+        plan.compares.append(unchanged(self.store, rows.COUNTS + self.repository.id))
 
     def none_marked(self, ref: bytes, mark: str) -> Compare:
         start = _mark_prefix(self.repository.id, ref, mark)

@@ -124,6 +124,17 @@ class ItemComment(NamedTuple):
     thread: int = 0
 
 
+class LinePosition(NamedTuple):
+    """A line in the diff of a revision. `path` is the file's name in that revision, also on the old side."""
+
+    path: bytes
+    side: str
+    line: int
+
+    def __str__(self) -> str:
+        return f"{self.path.decode(errors='replace')}:{'-' if self.side == OLD else ''}{self.line}"
+
+
 class LineAnchor(NamedTuple):
     """The line that a thread was opened on: `line`, counted from 1, of the file `path` in `commit`.
 
@@ -137,6 +148,10 @@ class LineAnchor(NamedTuple):
     path: bytes
     line: int
     context: tuple[str, ...]
+
+    @property
+    def position(self) -> LinePosition:
+        return LinePosition(self.path, self.side, self.line)
 
 
 class ReviewThread(NamedTuple):
@@ -153,13 +168,22 @@ class ReviewThread(NamedTuple):
         return RESOLVED if self.resolved_by else OPEN
 
 
+class ShownThread(NamedTuple):
+    """A thread as one user sees it in one revision. `position` is None if it is outdated."""
+
+    thread: ReviewThread
+    position: LinePosition | None
+    comments: list[ItemComment]
+    may_resolve: bool
+
+
 class ItemEvent(NamedTuple):
     """One recorded change of an issue or patch. These are the actions, with the keys of their `details`:
 
     opened, closed, reopened, edited (the body); retitled: old, new; labeled, assigned: added, removed (names,
     separated by ", "); revised: revision, commit; reviewed: verdict, commit; merged: commit;
     comment-edited: comment; thread-opened: thread, path, side, line; thread-resolved, thread-reopened:
-    thread. If a commit has closed an issue, closed has: commit.
+    thread; linked: source. If a commit has closed an issue, closed has: commit.
     """
 
     action: str
@@ -169,7 +193,9 @@ class ItemEvent(NamedTuple):
 
 
 class PatchPushResult(NamedTuple):
-    """The effect of a push to `ref` on a patch. `action` is opened, updated, unchanged or merged."""
+    """The effect of a push to `ref` on a patch. `action` is opened, updated, not updated, unchanged or
+    merged.
+    """
 
     ref: bytes
     number: int

@@ -1,4 +1,5 @@
-"""Handles a push to refs/for/<branch>: finds or opens the patch, and adds a revision to it.
+"""Handles a push to refs/for/<branch>: finds or opens the patch, and adds a revision to it. Also adds
+the revisions of a patch that follows a branch.
 
 No ref below refs/for/ is ever stored. `features/forge/core/refs/update.py` commits the operations built here,
 together with the patch's own refs.
@@ -11,9 +12,10 @@ from typing import Final
 from urllib.parse import unquote_plus
 
 from aspenfs import errors
+from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.history import parse_commit
-from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES
+from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import commits_between, is_ancestor, read_commit
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -22,12 +24,13 @@ from aspenfs.features.forge.core.tracker.issue_store import NUMBER_MAX, IssueSto
 from aspenfs.features.forge.core.tracker.items import (
     OPEN,
     PATCH,
+    SOURCE_MARK,
     ItemEvent,
     PatchPushResult,
     PatchRevision,
     TrackerItem,
 )
-from aspenfs.features.forge.core.txn_builder import TxnBuilder
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, unchanged
 from aspenfs.features.forge.core.validation import (
     CONTROLS,
     TEXT_BYTES_MAX,
@@ -67,17 +70,19 @@ class PatchPush:
         options: Sequence[str],
         *,
         trial: PendingChangeLookup | None = None,
+        source: str = "",
     ) -> None:
         """Parses the target branch and the push options.
 
         `trial` makes this a dry run, which allocates no number and assumes that the pending changes were
-        made. Raises InvalidArgument for a deletion or symbolic ref, an unknown branch, or an invalid option.
+        made. `source` is a branch at the pushed commit, which the patch follows from now on. Raises
+        InvalidArgument for a deletion or symbolic ref, an unknown branch, or an invalid option.
         """
         if change.new is None or change.new.startswith(SYMBOLIC):
             raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
         self._repository, self._issues, self._who = repository, IssueStore(repository), who
         self._name, self._commit, self._number = change.name, change.new, NUMBER_MAX if trial else 0
-        self._trial = trial
+        self._trial, self._source = trial, source
         path = check_text("refs/for/", change.name.removeprefix(FOR).decode(errors="surrogateescape"))
         self._ref, rest = _branch(repository, path)
         self._branch = check_text("branch", self._ref.removeprefix(HEADS).decode(errors="surrogateescape"))
@@ -102,9 +107,12 @@ class PatchPush:
         content = await read_commit(repository, self._commit)
         if await is_ancestor(repository, self._commit, base):
             raise errors.InvalidArgument(f"no new commits: {self._branch} contains {commit[:12]} already")
-        subject, description = _message(parse_commit(self._commit, content).message)
-        marks = self._marks(content, subject, description)
-        former = await self._find(plan, base, marks)
+        subject, description = split_message(parse_commit(self._commit, content).message)
+        if self._source:
+            marks, former = {"source": SOURCE_MARK + self._source}, self._find_for_source(plan)
+        else:
+            marks = self._marks(content, subject, description)
+            former = await self._find(plan, base, marks)
         title, body = self._options.get("title"), self._options.get("description")
         if former is None:
             self._number = self._number or await self._issues.take_number()
@@ -125,6 +133,11 @@ class PatchPush:
             if body not in (None, self._issues.body(item.number)):
                 events.append(ItemEvent("edited", author, now_ns, {}))
         changes = []
+        if self._source and item.source != self._source:
+            item = item._replace(marks=(*item.marks, *marks.values()))
+            self._issues.check_may_follow(plan, item)
+            if former is not None:
+                events.append(ItemEvent("linked", author, now_ns, {"source": self._source}))
         if item.head != commit:
             revision = PatchRevision(len(item.revisions) + 1, commit, base.decode(), author, now_ns)
             changes = _refs(item, revision)
@@ -175,6 +188,19 @@ class PatchPush:
                         return item
         return None
 
+    def _find_for_source(self, plan: TxnBuilder) -> TrackerItem | None:
+        """Returns the open patch that follows the source branch already, or else the user's own one that has
+        the same head and follows none.
+        """
+        issues, ref = self._issues, HEADS + self._source.encode()
+        if self._repository.refs.get(ref) != self._commit:
+            raise errors.Stale(f"the branch {self._source} has moved meanwhile: try again")
+        plan.compares.append(unchanged(issues.store, rows.REF + self._repository.id + ref))
+        found = [one for one in map(issues.item, issues.following(self._source)) if one.ref == self._ref]
+        same = map(issues.item, issues.marked(self._ref, head_mark(self._commit.decode())))
+        found += [one for one in same if one.author == self._who.name and not one.source]
+        return found[0] if found else None
+
     def _named(self, number: str) -> TrackerItem:
         if not re.fullmatch(r"[0-9]{1,10}", number):
             raise errors.InvalidArgument(f"patch={number}: expected the number of a patch, or `new`")
@@ -189,6 +215,39 @@ class PatchPush:
                 f"patch {number} is for {item.branch}: push to refs/for/{item.branch}"
             )
         return item
+
+
+async def follow_source(
+    issues: IssueStore,
+    plan: TxnBuilder,
+    number: int,
+    change: RefChange,
+    base: bytes,
+    who: Principal,
+    now_ns: int,
+) -> tuple[list[RefChange], PatchPushResult]:
+    """Adds the new tip of a patch's source branch to `plan` as a revision; the result is as of
+    `PatchPush.plan`. `base` is the tip of the target branch, or empty.
+
+    It never refuses the push. A user without a name adds no revision: the token's owner could approve it.
+    """
+    assert change.new is not None
+    commit, repository = change.new.decode(), issues.repository
+    try:
+        is_new = bool(OBJECT_ID.fullmatch(base)) and not await is_ancestor(repository, change.new, base)
+    except (errors.InvalidArgument, errors.TooLarge):  # a broken history
+        is_new = False
+    patch = issues.item(number)
+    result = PatchPushResult(change.name, number, len(patch.revisions), "unchanged")
+    if patch.head == commit:
+        plan.compares.append(issues.same(patch))
+        return [], result
+    if not (is_new and who.is_named and patch.state == OPEN and len(patch.revisions) < REVISIONS_MAX):
+        return [], result._replace(action="not updated")
+    revision = PatchRevision(len(patch.revisions) + 1, commit, base.decode(), who.name, now_ns)
+    event = ItemEvent("revised", who.name, now_ns, {"revision": str(revision.number), "commit": commit})
+    issues.write(plan, patch, patch._replace(revisions=(*patch.revisions, revision)), [event])
+    return _refs(patch, revision), result._replace(revision=revision.number, action="updated")
 
 
 def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
@@ -210,7 +269,7 @@ def _branch(repository: Repository, path: str) -> tuple[bytes, str]:
     raise errors.InvalidArgument(f"refs/for/{path}: {repository.settings.name} has no such branch")
 
 
-def _message(text: str) -> tuple[str, str]:
+def split_message(text: str) -> tuple[str, str]:
     """Splits a commit message into a title and a body, each truncated to the tracker's limit."""
     text = text.encode(errors="replace")[: TEXT_BYTES_MAX - 1].decode(errors="ignore").replace("\0", "")
     subject, _, body = check_text("message", text).strip().partition("\n")

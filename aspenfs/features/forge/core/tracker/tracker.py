@@ -3,11 +3,12 @@ commands all use them.
 
 Each method that changes something waits for a barrier, checks the policy, and returns once the change is
 committed. All may raise NotFound, NotPermitted, and InvalidArgument with the name of the field. The read
-methods come from `IssueStore`. Patches are opened by pushes (`patch_push.py`).
+methods come from `IssueStore`. Patches are opened by pushes (`patch_push.py`), or from a branch.
 """
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, Protocol
 
 import msgpack
@@ -21,8 +22,10 @@ from aspenfs.features.forge.core.branch_protection import (
     counting,
     read_checks,
     rules_of,
+    symbolic_ref_chain,
     unmet_requirements,
 )
+from aspenfs.features.forge.core.names import FOR, HEADS, REF_BYTES_MAX, printable_ref
 from aspenfs.features.forge.core.policy import CHECKS_MAX, check_check_name
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
@@ -39,11 +42,14 @@ from aspenfs.features.forge.core.tracker.items import (
     PATCH,
     ItemComment,
     ItemEvent,
+    LineAnchor,
     Review,
+    ReviewThread,
     TrackerItem,
 )
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
+from aspenfs.kv import levels
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import put
 from aspenfs.seams import Clock, Entropy
@@ -84,7 +90,7 @@ class Tracker(IssueStore):
         return settings.may_comment(who) and (entry.author == who.name or above(who))
 
     async def _commit(
-        self, who: Principal, build: Callable[[TxnBuilder], None], *, named: bool = True
+        self, who: Principal, build: Callable[[TxnBuilder], object], *, named: bool = True
     ) -> None:
         """Commits the transaction that `build` makes from the current state, rebuilding it after each
         conflict.
@@ -140,6 +146,40 @@ class Tracker(IssueStore):
         await self._commit(who, lambda plan: self.write(plan, None, item, [event], body))
         return self.item(item.number)
 
+    async def open_patch(
+        self, who: Principal, source: str, target: str = "", title: str | None = None, body: str | None = None
+    ) -> TrackerItem:
+        """Opens a patch that follows the branch `source`, for `target` or else the default branch. Title and
+        body default to the message of the newest commit. If such a patch is open, it is updated instead.
+
+        Raises UpgradeNeeded if a member's release is too old.
+        """
+        await self.store.barrier()
+        self._check_reader(who)
+        self._require(self.repository.settings.may_push(who), who, "is neither a writer nor a contributor")
+        origin = self.branch_ref(HEADS + check_line("source", source, REF_BYTES_MAX).encode())
+        goal = self.branch_ref(
+            HEADS + check_line("target", target, REF_BYTES_MAX).encode() if target else b"HEAD"
+        )
+        if origin == goal:
+            raise errors.InvalidArgument(f"{source} is the target itself: propose another branch")
+        given = {"title": title, "description": body}
+        options = [f"{name}={value}" for name, value in given.items() if value is not None]
+        await self.store.require_level(levels.REVIEWS)
+        change = RefChange(FOR + goal.removeprefix(HEADS), None, self.repository.refs.get(origin))
+        source, now_ns = origin.removeprefix(HEADS).decode(errors="replace"), self._clock.time_ns()
+        result = await change_refs(self.repository, [change], who, now_ns, options, source=source)
+        await self.store.committed(self.store.revision)
+        return self.item(result.patches[0].number)
+
+    def branch_ref(self, name: bytes) -> bytes:
+        """Returns the branch that a ref is or points to. Raises InvalidArgument if there is none."""
+        ref = symbolic_ref_chain(self.repository, name)[-1]
+        if not ref.startswith(HEADS) or self.repository.refs.get(ref) is None:
+            branch = printable_ref(ref.removeprefix(HEADS))
+            raise errors.InvalidArgument(f"{self.repository.settings.name} has no branch {branch}")
+        return ref
+
     async def edit(
         self,
         number: int,
@@ -174,11 +214,17 @@ class Tracker(IssueStore):
                     raise errors.InvalidArgument(f"patch {number} is merged, and stays so")
                 if item.kind == PATCH and state == OPEN:
                     self._require_refs(plan, item)
+                    if item.source:
+                        self.check_may_follow(plan, item)
                 events.append(self._event("closed" if state == CLOSED else "reopened", who))
             if events:
                 self.write(plan, former, item, events, body)
 
         await self._commit(who, build)
+        if state == OPEN and (item := self.item(number)).source:
+            # The branch may have moved while the patch was closed. If it is gone, the patch keeps its head.
+            with suppress(errors.InvalidArgument, errors.NotPermitted, errors.TooLarge, errors.Stale):
+                await self.open_patch(who, item.source, item.branch)
         return self.item(number)
 
     def _require_refs(self, plan: TxnBuilder, patch: TrackerItem) -> None:
@@ -226,7 +272,17 @@ class Tracker(IssueStore):
 
     # --- comments ---
 
-    async def add_comment(self, number: int, who: Principal, text: str) -> ItemComment:
+    async def add_comment(
+        self, number: int, who: Principal, text: str, thread: int | None = None
+    ) -> ItemComment:
+        """Adds a comment to an issue or patch, or to one of a patch's threads."""
+        return await self._add_comment(
+            number, who, text, lambda plan: 0 if thread is None else self.thread(number, thread).number
+        )
+
+    async def _add_comment(
+        self, number: int, who: Principal, text: str, thread_of: Callable[[TxnBuilder], int]
+    ) -> ItemComment:
         comment = ItemComment(0, who.name, check_text("comment", text), self._clock.time_ns())
         if not comment.text.strip():
             raise errors.InvalidArgument("comment: must not be empty")
@@ -235,8 +291,11 @@ class Tracker(IssueStore):
         def key() -> bytes:
             return self.key(rows.COMMENT, self.item(number).number) + identity
 
-        await self._commit(who, lambda plan: self.write_comment(plan, number, key(), comment))
-        return comment._replace(number=self.comment_keys(number).index(key()) + 1)
+        def build(plan: TxnBuilder) -> None:
+            self.write_comment(plan, number, key(), comment._replace(thread=thread_of(plan)))
+
+        await self._commit(who, build)
+        return self.comment(number, self.comment_keys(number).index(key()) + 1)
 
     async def edit_comment(
         self, number: int, comment_number: int, who: Principal, text: str, expected: str | None = None
@@ -260,6 +319,50 @@ class Tracker(IssueStore):
 
         await self._commit(who, build)
         return self.comment(number, comment_number)
+
+    # --- threads ---
+
+    async def open_thread(self, number: int, who: Principal, anchor: LineAnchor, text: str) -> ItemComment:
+        """Opens a thread on a line of a patch (`PatchChanges.anchor`), and returns its first comment.
+
+        Raises UpgradeNeeded if a member's release is too old.
+        """
+        self._check_reader(who)
+        await self.store.require_level(levels.REVIEWS)
+        place = {"side": anchor.side, "line": str(anchor.line), "path": anchor.path.decode(errors="replace")}
+
+        def open_it(plan: TxnBuilder) -> int:
+            patch, thread = self.item(number, PATCH), self.thread_count(number) + 1
+            event = self._event("thread-opened", who, thread=str(thread), **place)
+            self.write(plan, patch, patch, [event])  # its compare also guards the thread's number
+            self.write_thread(plan, number, ReviewThread(thread, anchor, who.name, event.created_ns))
+            return thread
+
+        return await self._add_comment(number, who, text, open_it)
+
+    def may_resolve(self, patch: TrackerItem, thread: ReviewThread, who: Principal) -> bool:
+        """Returns whether the user may resolve and reopen a thread: its author, the patch's, and writers."""
+        is_own = thread.author == who.name and self.repository.settings.may_comment(who)
+        return is_own or self.may_edit(patch, who)
+
+    async def set_thread_state(
+        self, number: int, thread: int, who: Principal, state: str, text: str = ""
+    ) -> ReviewThread:
+        """Resolves or reopens a thread, together with a comment in it unless `text` is empty."""
+        is_resolved = check_choice("state", state, items.THREAD_STATES) == items.RESOLVED
+
+        def build(plan: TxnBuilder) -> int:
+            patch, former = self.item(number, PATCH), self.thread(number, thread)
+            refusal = "is neither the author of the thread or the patch, nor a writer"
+            self._require(self.may_resolve(patch, former, who), who, refusal)
+            if former.state != state:
+                action = "thread-resolved" if is_resolved else "thread-reopened"
+                self.write(plan, patch, patch, [self._event(action, who, thread=str(thread))])
+                self.write_thread(plan, number, former._replace(resolved_by=who.name if is_resolved else ""))
+            return thread
+
+        await (self._add_comment(number, who, text, build) if text.strip() else self._commit(who, build))
+        return self.thread(number, thread)
 
     # --- reviews and checks ---
 
@@ -387,7 +490,9 @@ class Tracker(IssueStore):
                 raise errors.InvalidArgument(f"patch {number}: the branch {patch.branch} does not exist")
             change = RefChange(patch.ref, tip, await self._merged_tip(patch, tip, who, method, message))
             try:
-                await change_refs(self.repository, [change], who, self._clock.time_ns(), merging=patch)
+                await change_refs(
+                    self.repository, [change], who, self._clock.time_ns(), merging=patch, closes=True
+                )
             except errors.Stale:
                 self._check_reader(who)
                 continue

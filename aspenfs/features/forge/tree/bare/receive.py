@@ -22,6 +22,7 @@ from aspenfs.features.forge.core.objects.pack_format import PackIndex
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.core.refs.update import CHANGES_MAX, RefChange, change_refs, check_refs
+from aspenfs.features.forge.core.remotes import IMPORT_LOCK
 from aspenfs.features.forge.core.repository import pack_name
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
@@ -285,7 +286,11 @@ class GitWriteHandler:
     # --- refs ---
 
     async def _change(self, changes: Sequence[RefChange]) -> None:
-        await change_refs(self.area.repository, changes, self._who, self.area.forge.clock.time_ns())
+        area, lock = self.area, self.local.file(IMPORT_LOCK.encode())
+        is_import = lock is not None and lock.uid == self._user.uid and area.host.is_alive(lock.pid)
+        await change_refs(
+            area.repository, changes, self._who, area.forge.clock.time_ns(), closes=not is_import
+        )
 
     async def _check(self, changes: Sequence[RefChange]) -> None:
         for start in range(0, len(changes), CHANGES_MAX):

@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.policy import RepositorySettings
 from aspenfs.features.forge.core.ports import NO_UID, Principal
+from aspenfs.features.forge.core.tracker.revisions import PatchChanges
 from aspenfs.features.forge.core.tracker.tracker import Tracker
 from aspenfs.features.forge.core.validation import CONTROLS
 from aspenfs.features.forge.tree.browse.workspace import EditWorkspace, workspace_of
@@ -56,6 +57,10 @@ class BrowseContext:
     @property
     def history(self) -> GitHistory:
         return GitHistory(self.area.repository, self.area.host.git)
+
+    @property
+    def changes(self) -> PatchChanges:
+        return PatchChanges(self.area.repository, self.area.host.git)
 
     def who(self, caller: Caller) -> Principal:
         return self.area.who(UserIds(caller.uid, caller.gid))

@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.tracker import items
+from aspenfs.features.forge.core.tracker.revisions import parse_position
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX, check_line
 from aspenfs.features.forge.tree.browse.base import BrowseContext
 
@@ -69,12 +70,37 @@ class NewIssueField(EditableField):
     is_new = True
 
     async def store(self, who: Principal, text: str, base: str) -> str:
-        title, _, body = re.sub(r"\r\n?", "\n", text).lstrip().partition("\n")
-        title, body = title.removeprefix("# "), body.lstrip("\n")
+        title, body = _first_line(text)
+        title = title.removeprefix("# ")
         if not base:
             return str((await self.view.tracker.open_issue(who, title, body)).number)
         await self.view.tracker.edit(int(base), who, title=title, body=body)
         return base
+
+
+class NewPatchField(EditableField):
+    """Opens a patch. The first line is its branch, optionally followed by the target; title and description
+    may follow. Another save finds the same patch by its branch.
+    """
+
+    def check(self, who: Principal) -> None:
+        if not self.view.settings.may_push(who):
+            raise errors.NotPermitted(f"{who.name} is neither a writer nor a contributor")
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        branches, rest = _first_line(text)
+        matched, (title, body) = _COMMAND.fullmatch(branches.strip()), _first_line(rest)
+        if matched is None:
+            raise errors.InvalidArgument("the first line must be BRANCH, or BRANCH TARGET")
+        texts = (title.removeprefix("# "), body) if title else (None, None)
+        await self.view.tracker.open_patch(who, matched[1], matched[2] or "", *texts)
+        return base
+
+
+def _first_line(text: str) -> tuple[str, str]:
+    """Splits a text into its first line that is not empty, and the rest."""
+    first, _, rest = re.sub(r"\r\n?", "\n", text).lstrip().partition("\n")
+    return first, rest.lstrip("\n")
 
 
 class ItemField(EditableField):
@@ -115,10 +141,50 @@ class NewCommentField(ItemField):
 
     is_new = True
 
+    def __init__(self, view: BrowseContext, number: int, thread: int | None = None) -> None:
+        super().__init__(view, number)
+        self._thread = thread
+
     async def store(self, who: Principal, text: str, base: str) -> str:
         if not base:
-            return str((await self.view.tracker.add_comment(self.number, who, text)).number)
+            return str((await self.view.tracker.add_comment(self.number, who, text, self._thread)).number)
         await self.view.tracker.edit_comment(self.number, int(base), who, text)
+        return base
+
+
+class NewThreadField(ItemField):
+    """Opens a thread on the line that the first line of the text names, in the latest revision at open(2).
+
+    The base is that revision's place in the patch. After a save, the comment's number and the line follow.
+    """
+
+    is_new = True
+
+    def base(self) -> str:
+        return str(len(self.item.revisions) - 1)
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        (first, text), (place, *saved) = _first_line(text), base.split(" ", 2)
+        position, tracker = parse_position(first), self.view.tracker
+        if saved[1:] == [str(position)]:
+            await tracker.edit_comment(self.number, int(saved[0]), who, text)
+            return base
+        anchor = await self.view.changes.anchor(self.item.revisions[int(place)], position)
+        return f"{place} {(await tracker.open_thread(self.number, who, anchor, text)).number} {position}"
+
+
+class ThreadStateField(ItemField):
+    is_line = True
+
+    def __init__(self, view: BrowseContext, number: int, thread: int) -> None:
+        super().__init__(view, number)
+        self._thread = thread
+
+    def read(self) -> str:
+        return self.view.tracker.thread(self.number, self._thread).state + "\n"
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        await self.view.tracker.set_thread_state(self.number, self._thread, who, text.strip())
         return base
 
 

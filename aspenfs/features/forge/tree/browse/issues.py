@@ -53,6 +53,9 @@ class ItemListDirectory(EditableDirectory):
     def directory(self, number: int) -> ForgeNode:
         return ItemDirectory(self.view, number)
 
+    def listed_fields(self) -> Sequence[bytes]:
+        return [*self.fields()]
+
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         tracker, found = self.view.tracker, []
         if matched := _ITEM.fullmatch(name):
@@ -70,7 +73,7 @@ class ItemListDirectory(EditableDirectory):
         if listed[0] != (revision := tracker.store.revision):
             pages = [await tracker.items(self.kind, state, limit=LISTED_MAX) for state in STATES]
             names = {item.number: item_name(item) for page in pages for item in page}
-            listed = self._listed = revision, [*self.fields(), *names.values()]
+            listed = self._listed = revision, [*self.listed_fields(), *names.values()]
         return listed[1]
 
 
@@ -148,21 +151,28 @@ def _comment_name(comment: ItemComment) -> bytes:
 
 
 class CommentsDirectory(ItemNode, EditableDirectory):
+    """The comments of a thread, or else those that belong to no thread."""
+
     advice = "to comment, write a file of any name"
 
+    def __init__(self, view: BrowseContext, number: int, thread: int = 0) -> None:
+        super().__init__(view, number, str(thread or ""))
+        self._thread = thread
+
     def new_field(self, name: bytes) -> EditableField:
-        return NewCommentField(self.view, self.number)
+        return NewCommentField(self.view, self.number, self._thread or None)
 
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if matched := _COMMENT.fullmatch(name):
             comment = self.view.tracker.comment(self.number, int(matched[1]))
-            if name == _comment_name(comment):
+            if name == _comment_name(comment) and comment.thread == self._thread:
                 field = CommentField(self.view, self.number, comment.number)
                 return self.file(name, field, comment.edited_ns or comment.created_ns)
         raise errors.NotFound(name)
 
     async def names(self) -> Sequence[bytes]:
-        return [_comment_name(comment) for comment in self.view.tracker.comments(self.number)]
+        comments = self.view.tracker.comments(self.number)
+        return [_comment_name(comment) for comment in comments if comment.thread == self._thread]
 
 
 class LabelsDirectory(ItemNode):

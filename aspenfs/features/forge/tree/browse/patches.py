@@ -2,11 +2,13 @@
 by commit.
 """
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.history import EMPTY_TREE, Commit
+from aspenfs.features.forge.core.history import Commit
 from aspenfs.features.forge.core.tracker.items import PATCH, PatchRevision
 from aspenfs.features.forge.tree.browse.base import BrowseContext, BrowseSymlink, ComputedFile
 from aspenfs.features.forge.tree.browse.commits import complete_output, time_of
@@ -15,19 +17,29 @@ from aspenfs.features.forge.tree.browse.fields import (
     CheckResultField,
     EditableField,
     MergeCommandField,
+    NewPatchField,
     VerdictField,
 )
 from aspenfs.features.forge.tree.browse.issues import ItemDirectory, ItemListDirectory, ItemNode
 from aspenfs.features.forge.tree.browse.revisions import ByCommitDirectory
 from aspenfs.features.forge.tree.browse.slugs import file_name, from_file_name
+from aspenfs.features.forge.tree.browse.threads import ThreadsDirectory
 from aspenfs.features.forge.tree.nodes import ForgeNode
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.tree import Caller
 
+_SINCE: Final = re.compile(rb"interdiff-([1-9][0-9]{0,8})")
+
 
 class PatchesDirectory(ItemListDirectory):
     kind = PATCH
-    advice = "to open a patch, push to refs/for/<branch>"
+    advice = "to open a patch, push to refs/for/<branch>, or write the name of a branch to patches/NEW"
+
+    def fields(self) -> Mapping[bytes, EditableField]:
+        return {b"NEW": NewPatchField(self.view)}
+
+    def listed_fields(self) -> Sequence[bytes]:
+        return ()  # scripts rely on patches/* naming only patches
 
     def directory(self, number: int) -> ForgeNode:
         return PatchDirectory(self.view, number)
@@ -51,7 +63,9 @@ class PatchDirectory(ItemDirectory):
             b"head": lambda: self.line("head", patch.head),
             b"reviews": lambda: ReviewsDirectory(view, patch.number),
             b"revisions": lambda: RevisionsDirectory(view, patch.number),
+            **({b"source": lambda: self.line("source", patch.source)} if patch.source else {}),
             b"status": lambda: self.line("status", "\n".join(view.tracker.obstacles(patch)) or "ready"),
+            b"threads": lambda: ThreadsDirectory(view, patch.number),
             b"tree": lambda: link(f"../../commits/{patch.head}/tree"),
         }
 
@@ -70,26 +84,31 @@ class RevisionDirectory(ItemNode):
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         revisions = {revision.number: revision for revision in self.item.revisions}
         revision, key = revisions.get(int(self.which)), (self.key, name)
-        if revision is None or name not in await self.names():
+        since = revisions.get(int(matched[1])) if (matched := _SINCE.fullmatch(name)) else None
+        if revision is None or not (since or name in await self.names()):
             raise errors.NotFound(name)
         if name == b"commit":
             return BrowseSymlink(
                 self.view, key, f"../../../../commits/{revision.commit}".encode(), revision.created_ns
             )
-        if name == b"range-diff":
-            make = partial(self._range_diff, revisions.get(revision.number - 1), revision)
-        else:
+        former = since or revisions.get(revision.number - 1)
+        if name in (b"diff", b"stat"):
             make = partial(self._changes, revision, name)
+        else:
+            make = partial(self._range_diff if name == b"range-diff" else self._interdiff, former, revision)
         return ComputedFile(self.view, key, make, revision.created_ns)
 
     async def names(self) -> Sequence[bytes]:
-        return b"commit", b"diff", b"range-diff", b"stat"
+        return b"commit", b"diff", b"interdiff", b"range-diff", b"stat"
 
     async def _changes(self, revision: PatchRevision, name: bytes) -> bytes:
-        history = self.view.history
-        tip, head = [await history.commit(one.encode()) for one in (revision.base, revision.commit)]
-        compare = history.diff if name == b"diff" else history.stat
-        return await complete_output(compare(await history.merge_base(tip, head) or EMPTY_TREE, head.id))
+        compare = self.view.history.diff if name == b"diff" else self.view.history.stat
+        return await complete_output(
+            compare(await self.view.changes.fork(revision), revision.commit.encode())
+        )
+
+    async def _interdiff(self, former: PatchRevision | None, revision: PatchRevision) -> bytes:
+        return await complete_output(self.view.changes.diff(revision, former)) if former else b""
 
     async def _range_diff(self, former: PatchRevision | None, revision: PatchRevision) -> bytes:
         if former is None:

@@ -6,7 +6,16 @@ approves a commit, or overwrites a text, without having seen it.
 
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import Principal
-from aspenfs.features.forge.core.tracker.items import CLOSED, MERGE, OPEN, VERDICTS, TrackerItem
+from aspenfs.features.forge.core.tracker.items import (
+    CLOSED,
+    MERGE,
+    OPEN,
+    RESOLVED,
+    VERDICTS,
+    LinePosition,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.tracker.revisions import revision_of
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.features.site.web.visit import number
 
@@ -32,6 +41,16 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
     match action := form.get("action", ""):
         case "comment":
             return f"#comment-{(await tracker.add_comment(item.number, who, body)).number}"
+        case "thread":
+            position = LinePosition(form.get("path", "").encode(), form.get("side", ""), number(form, "line"))
+            anchor = await place.changes.anchor(revision_of(item, number(form, "revision")), position)
+            return f"#thread-{(await tracker.open_thread(item.number, who, anchor, body)).thread}"
+        case "reply":
+            reply = await tracker.add_comment(item.number, who, body, number(form, "thread"))
+            return f"#thread-{reply.thread}"
+        case "resolve" | "unresolve":
+            thread, state = number(form, "thread"), RESOLVED if action == "resolve" else OPEN
+            return f"#thread-{(await tracker.set_thread_state(item.number, thread, who, state, body)).number}"
         case "close" | "reopen":
             if body.strip() and tracker.may_edit(item, who):
                 await tracker.add_comment(item.number, who, body)

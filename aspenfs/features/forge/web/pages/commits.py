@@ -7,6 +7,7 @@ import trio
 from starlette.responses import PlainTextResponse, Response
 
 from aspenfs import errors
+from aspenfs.features.forge.core.history import Rebase
 from aspenfs.features.forge.core.names import HEADS, TAGS
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags, tags_of
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
@@ -88,7 +89,9 @@ async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, A
     return {"commits": found, "is_cut": len(identities) > len(found)}
 
 
-async def diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> dict[str, Any]:
+async def diff(
+    place: RepositoryVisit, old: bytes | None, new: bytes, rebase: Rebase | None = None
+) -> dict[str, Any]:
     """Returns the template values for a diff. Without git they hold a message, so the page can still be
     shown.
 
@@ -98,7 +101,9 @@ async def diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> dict[st
     context = min(number(query, "context", _CONTEXTS[0]), _CONTEXTS[-1])
     paths = [query[field].encode() for field in ("file", "was") if query.get("file") and query.get(field)]
     try:
-        output = await place.history.diff(old, new, bytes_max=DIFF_BYTES_MAX, context=context, paths=paths)
+        output = await place.history.diff(
+            old, new, bytes_max=DIFF_BYTES_MAX, context=context, paths=paths, rebase=rebase
+        )
     except errors.NotSupported as error:
         return {"failure": str(error)}
     return {
@@ -110,9 +115,11 @@ async def diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> dict[st
     }
 
 
-async def raw_diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> Response:
+async def raw_diff(
+    place: RepositoryVisit, old: bytes | None, new: bytes, rebase: Rebase | None = None
+) -> Response:
     """Returns a diff as plain text for `git apply`. Raises TooLarge instead of truncating it."""
-    output = await place.history.diff(old, new, binary=True)
+    output = await place.history.diff(old, new, binary=True, rebase=rebase)
     if output.cut:
         raise errors.TooLarge("this diff is too large to download: clone the repository, and use git diff")
     return PlainTextResponse(output.stdout, headers=INERT)

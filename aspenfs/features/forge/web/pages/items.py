@@ -1,25 +1,38 @@
-"""The web pages for issues and patches: lists, a new issue, and single items. `actions.py` handles
-the forms.
+"""The web pages for issues and patches: lists, a new issue or patch, and single items. `actions.py`
+handles the forms of the latter.
 """
 
 import re
+from collections.abc import Mapping
+from itertools import islice
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from starlette.responses import Response
 
 from aspenfs import errors
+from aspenfs.features.forge.core.names import HEADS
 from aspenfs.features.forge.core.tracker.items import (
     ISSUE,
+    NEW,
+    OLD,
     OPEN,
     PATCH,
+    SIDES,
     ItemComment,
+    LinePosition,
     PatchRevision,
+    ShownThread,
     TrackerItem,
 )
+from aspenfs.features.forge.core.tracker.patch_push import split_message
+from aspenfs.features.forge.core.tracker.revisions import revision_of
+from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.web.pages import actions, commits
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
 from aspenfs.features.site.web.visit import WebPage, no_page, number, redirect
 
+BRANCHES_OFFERED: Final = 500  # in the form for a new patch
 _PLURALS: Final = {ISSUE: "issues", PATCH: "patches"}
 # The visitor can mend these on the same page. Any other error gets a page of its own, with the typed text.
 _MENDABLE: Final = (errors.InvalidArgument, errors.TooLarge, errors.Stale, errors.Conflict)
@@ -28,8 +41,8 @@ _MENDABLE: Final = (errors.InvalidArgument, errors.TooLarge, errors.Stale, error
 async def answer(kind: str, place: RepositoryVisit) -> WebPage | Response:
     if not place.rest:
         return await _list(kind, place)
-    if (kind, place.rest) == (ISSUE, b"new"):
-        return await _new_issue(place)
+    if place.rest == b"new":
+        return await (_new_issue if kind == ISSUE else _new_patch)(place)
     matched = re.fullmatch(rb"([0-9]{1,10})(?:/(changes))?", place.rest)
     if matched is None:
         raise no_page()
@@ -39,12 +52,18 @@ async def answer(kind: str, place: RepositoryVisit) -> WebPage | Response:
     show = _changes if matched[2] and kind == PATCH else _conversation
     if not place.visit.is_post:
         if show is _changes and "raw" in place.visit.query:
-            return await commits.raw_diff(place, *await _compared(place, item))
+            return await commits.raw_diff(place, *await place.changes.compared(*_revisions(place, item)))
         return await show(place, item)
     try:
-        return redirect(_address(place, item) + await actions.perform(place, item))
+        fragment, address = await actions.perform(place, item), _address(place, item)
     except _MENDABLE as error:
         return (await show(place, place.tracker.item(item.number))).refused(error)
+    if show is _changes and fragment.startswith("#thread-"):  # the reader goes on in the same diff
+        view = {
+            name: value for name, value in place.visit.query.items() if name not in ("path", "side", "line")
+        }
+        address += f"/changes?{urlencode(view)}".removesuffix("?")
+    return redirect(address + fragment)
 
 
 def _address(place: RepositoryVisit, item: TrackerItem) -> str:
@@ -87,6 +106,41 @@ async def _new_issue(place: RepositoryVisit) -> WebPage | Response:
     return redirect(_address(place, item))
 
 
+async def _new_patch(place: RepositoryVisit) -> WebPage | Response:
+    who, query, form = place.visitor.author(place.repository), place.visit.query, place.visit.form
+    source = query.get("source", "").strip()
+    target = query.get("target", "").strip() or place.default_ref.removeprefix(HEADS).decode(errors="replace")
+    branches = [
+        ref.removeprefix(HEADS) for ref in islice(place.repository.refs.below(HEADS), BRANCHES_OFFERED)
+    ]
+    values: dict[str, Any] = {"source": source, "target": target, "branches": branches, "existing": 0}
+    values |= {"title": "", "body": ""}
+    try:
+        if place.visit.is_post:
+            patch = await place.tracker.open_patch(
+                who, source, target, form.get("title", ""), form.get("body", "")
+            )
+            return redirect(_address(place, patch))
+        if source:
+            values |= await _proposal(place, source, target)
+    except _MENDABLE as error:
+        return place.page("new_patch.html", "patches", **values).refused(error)
+    return place.page("new_patch.html", "patches", **values)
+
+
+async def _proposal(place: RepositoryVisit, source: str, target: str) -> dict[str, Any]:
+    """Returns the template values for what a patch from one branch for another would contain."""
+    tracker, history = place.tracker, place.history
+    for patch in map(tracker.item, tracker.following(source)):
+        if patch.branch == target:
+            return {"existing": patch.number}
+    new, old = [await history.resolve(tracker.branch_ref(HEADS + one.encode())) for one in (source, target)]
+    title, body = split_message(new.message)
+    added = await commits.between(place, old.id, new.id)
+    diff = await commits.diff(place, await commits.fork_of(place, old.id, new.id), new.id)
+    return {"title": title, "body": body, "added": added, "diff": diff}
+
+
 def _may_edit(place: RepositoryVisit, entry: TrackerItem | ItemComment) -> bool:
     return place.tracker.may_edit(entry, place.visitor.who)
 
@@ -97,14 +151,18 @@ def _page(place: RepositoryVisit, template: str, item: TrackerItem, **values: An
 
 
 async def _conversation(place: RepositoryVisit, item: TrackerItem) -> WebPage:
-    """Shows an item with its timeline. It never awaits, so head, reviews, checks and obstacles are
-    consistent.
+    """Shows an item with its timeline. It awaits only before it reads the item, so head, reviews, checks and
+    obstacles are consistent.
     """
-    tracker = place.tracker
+    tracker, positions = place.tracker, {}
+    if threads := tracker.threads(item.number):
+        positions = await place.changes.positions(threads, revision_of(item))
+        item = tracker.item(item.number)
     timeline = tracker.timeline(item.number)
     values: dict[str, Any] = {
         "body": tracker.body(item.number),
         "timeline": timeline,
+        "threads": _threads(place, item, positions),
         "editable": {
             one.number for one in timeline if isinstance(one, ItemComment) and _may_edit(place, one)
         },
@@ -119,27 +177,48 @@ async def _conversation(place: RepositoryVisit, item: TrackerItem) -> WebPage:
     return _page(place, "conversation.html", item, **values)
 
 
-def _revision(place: RepositoryVisit, patch: TrackerItem, field: str) -> PatchRevision:
-    """Returns the revision that the query parameter `field` names, else the latest. Raises NotFound if
-    unknown.
-    """
-    wanted = number(place.visit.query, field, patch.revisions[-1].number)
-    for revision in patch.revisions:
-        if revision.number == wanted:
-            return revision
-    raise errors.NotFound(f"patch {patch.number} has no revision {wanted}")
+def _revisions(place: RepositoryVisit, patch: TrackerItem) -> tuple[PatchRevision, PatchRevision | None]:
+    """Returns the revision that the query names, else the latest, and the one to compare it with, if any."""
+    query = place.visit.query
+    shown, since = (number(query, field) if query.get(field) else None for field in ("revision", "since"))
+    return revision_of(patch, shown), None if since is None else revision_of(patch, since)
 
 
-async def _compared(place: RepositoryVisit, patch: TrackerItem) -> tuple[bytes, bytes]:
-    shown = _revision(place, patch, "revision")
-    new = shown.commit.encode()
-    if place.visit.query.get("since"):
-        return _revision(place, patch, "since").commit.encode(), new
-    return await commits.fork_of(place, shown.base.encode(), new), new
+def _threads(
+    place: RepositoryVisit, patch: TrackerItem, positions: Mapping[int, LinePosition | None]
+) -> dict[int, ShownThread]:
+    """Returns the threads that `positions` has, by number."""
+    tracker, who = place.tracker, place.visitor.who
+    comments = tracker.thread_comments(patch.number) if positions else {}
+    return {
+        one.number: ShownThread(
+            one, positions[one.number], comments[one.number], tracker.may_resolve(patch, one, who)
+        )
+        for one in tracker.threads(patch.number)
+        if one.number in positions
+    }
 
 
 async def _changes(place: RepositoryVisit, patch: TrackerItem) -> WebPage:
-    shown = _revision(place, patch, "revision")
-    diff = await commits.diff(place, *await _compared(place, patch))
+    """Shows a diff with threads below their lines, and the form for a new one if the query names a line."""
+    (shown, since), query = _revisions(place, patch), place.visit.query
+    compared, threads = await place.changes.compared(shown, since), place.tracker.threads(patch.number)
+    positions = await place.changes.positions(threads, shown)
+    rows = {number: at for number, at in positions.items() if at and (since is None or at.side == NEW)}
+    if since is not None and compared.rebase is None:  # the old side is then that revision's new side
+        mended = [one for one in threads if positions[one.number] is None and one.anchor.side == NEW]
+        before = await place.changes.positions(mended, since)
+        rows |= {number: at._replace(side=OLD) for number, at in before.items() if at}
+    below: dict[LinePosition, list[ShownThread | LinePosition]] = {}
+    found = _threads(place, patch, positions)
+    for thread, at in sorted(rows.items()):
+        below.setdefault(at, []).append(found.pop(thread))
+    if query.get("path"):
+        at = LinePosition(
+            query["path"].encode(), check_choice("side", query.get("side"), SIDES), number(query, "line")
+        )
+        below.setdefault(at, []).append(at)
+    diff = await commits.diff(place, *compared)
     added = await commits.between(place, shown.base.encode(), shown.commit.encode())
-    return _page(place, "changes.html", patch, shown=shown, diff=diff, added=added)
+    values = {"below": below, "apart": list(found.values()), "is_rebased": compared.rebase is not None}
+    return _page(place, "changes.html", patch, shown=shown, diff=diff, added=added, **values)

@@ -10,6 +10,7 @@ from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, REF_BYTES_MAX, T
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import KINDS, OPEN
+from aspenfs.features.forge.core.tracker.revisions import PatchChanges
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.site.web.visit import Visit, WebPage
 
@@ -36,6 +37,7 @@ class RepositoryVisit:
         host = visitor.service.host
         self.git = host.anonymous_page_git if visitor.is_anonymous else host.page_git
         self.history = GitHistory(repository, self.git)
+        self.changes = PatchChanges(repository, self.git)
         self.tracker = visitor.service.forge.tracker(repository)
         self.base = f"/forge/{quote(repository.settings.name)}/-"
 
@@ -96,6 +98,7 @@ class RepositoryVisit:
             "open_counts": {kind: self.tracker.counts(kind)[OPEN] for kind in KINDS},
             "may_comment": may_comment,
             "may_manage": visitor.may_manage(self.repository),
+            "may_propose": may_comment and settings.may_push(visitor.who),
             "may_triage": may_comment and settings.may_write(visitor.who),
         }
         return WebPage(template, shared | values)

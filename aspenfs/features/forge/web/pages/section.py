@@ -17,7 +17,16 @@ from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
-from aspenfs.features.forge.web.pages import account, archives, commits, files, items, search, settings
+from aspenfs.features.forge.web.pages import (
+    account,
+    archives,
+    commits,
+    files,
+    items,
+    search,
+    settings,
+    waiting,
+)
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page
@@ -43,11 +52,18 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
 def add_to(site: Site, service: ForgeService) -> None:
     answer, identify = partial(_answer, service), partial(_identify, service)
     site.add(SiteSection("forge", "Repositories", "aspenfs.features.forge.web.pages", answer, identify))
+    site.add(SiteSection("waiting", "For me", "aspenfs.features.forge.web.pages", partial(_waiting, service)))
     site.add(SiteSection("account", "", "aspenfs.features.forge.web.pages", partial(_account, service)))
 
 
 async def _account(service: ForgeService, visit: Visit) -> WebPage | Response:
     return await account.answer(visit, await _identify(service, visit))
+
+
+async def _waiting(service: ForgeService, visit: Visit) -> WebPage:
+    if visit.path != b"waiting":
+        raise no_page()
+    return await waiting.page(await _identify(service, visit))
 
 
 async def _identify(service: ForgeService, visit: Visit) -> authentication.Visitor:

@@ -5,10 +5,12 @@ It replaces `git receive-pack`, which can only update refs that are files.
 
 import logging
 import re
+import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 import trio
 
@@ -37,6 +39,7 @@ SERVICE: Final = "git-receive-pack"
 PUSHES_MAX: Final = 8
 PUSH_PAUSE_S: Final = 3600  # git sends nothing while it counts objects, finds deltas or compresses one file
 KEEPALIVE_S: Final = 5  # proxies close a silent connection
+PROPOSALS_MAX: Final = 3  # new branches of one push for which it says where to open a patch
 _LINES_AT_ONCE: Final = 1_000
 _CAPABILITIES: Final = (
     b"report-status delete-refs side-band-64k quiet atomic ofs-delta push-options object-format=sha1 "
@@ -234,6 +237,7 @@ class _Push:
         self._commands = PushCommands()
         self._results: dict[bytes, str] = {}  # by ref: the reason of its refusal; "" once it is committed
         self._patches: list[PatchPushResult] = []
+        self._closed: list[int] = []
         self._aliases: dict[bytes, bytes] = {}  # pushed symbolic refs, and the refs that change for them
         self._followed: set[bytes] = set()  # those of the latter that the client has not named
         self._is_received = False
@@ -355,7 +359,9 @@ class _Push:
         """
         forge, options = self._service.forge, self._commands.options
         try:
-            changed = await change_refs(self._repository, changes, self._who, forge.clock.time_ns(), options)
+            changed = await change_refs(
+                self._repository, changes, self._who, forge.clock.time_ns(), options, closes=True
+            )
             await forge.store.committed(forge.store.revision)
         except _UNCERTAIN as error:
             self._refuse(changes, f"{error}; `git ls-remote` shows whether the ref has changed")
@@ -370,6 +376,7 @@ class _Push:
         else:
             self._results.update({change.name: "" for change in changes})
             self._patches += changed.patches
+            self._closed += changed.closed
 
     def _has(self, capability: bytes) -> bool:
         return capability in self._commands.capabilities
@@ -417,6 +424,8 @@ class _Push:
         if check_repository(self._exchange.request.path_params["name"]) != self._name:
             yield renamed_note(self._repository)
         yield from map(self._note, self._patches)
+        yield from (f"issue {number} closed" for number in self._closed)
+        yield from self._proposals()
         unknown = [
             option.partition("=")[0] for option in self._commands.options if not is_patch_option(option)
         ]
@@ -431,11 +440,32 @@ class _Push:
             yield f"the default branch {branch} does not exist, so clones check nothing out: {advice}"
 
     def _note(self, pushed: PatchPushResult) -> str:
-        request = self._exchange.request
         note = f"patch {pushed.number} {pushed.action} (revision {pushed.revision})"
+        return f"{note}: {pages}/{pushed.number}" if (pages := self._patch_pages()) else note
+
+    def _proposals(self) -> Iterator[str]:
+        """Yields where to open a patch for each new branch, unless the push makes many of them."""
+        repository, pages = self._repository, self._patch_pages()
+        default = symbolic_ref_chain(repository, b"HEAD")[-1]
+        made = [
+            one for one in self._commands.changes.values() if one.old is None and one.name.startswith(HEADS)
+        ]
+        tip = repository.refs.get(default)
+        if len(made) > PROPOSALS_MAX or tip is None:
+            return
+        for name, _, new in made:
+            if new != tip and self._results.get(name) == "" and all(one.ref != name for one in self._patches):
+                branch = printable_ref(name.removeprefix(HEADS))
+                command = shlex.join(("aspen", "patch", "create", self._name, branch))
+                where = f"{pages}/new?source={quote(name.removeprefix(HEADS))}" if pages else command
+                yield f"to open a patch from {branch}: {where}"
+
+    def _patch_pages(self) -> str:
+        """Returns the URL of the repository's list of patches, or "" if the client did not come by one."""
+        request = self._exchange.request
         if request.client and request.client.host and (host := request.headers.get("host")):
-            note += f": {request.scope['scheme']}://{host}/forge/{self._name}/-/patches/{pushed.number}"
-        return note
+            return f"{request.scope['scheme']}://{host}/forge/{self._name}/-/patches"
+        return ""
 
     async def _write(self, data: bytes) -> None:
         if not self._exchange.is_begun:

@@ -1,0 +1,110 @@
+"""The commands of `aspen review` for threads on the lines of a patch, and for what waits for a user."""
+
+from collections.abc import Iterator, Mapping
+from textwrap import indent
+from typing import Any, Final
+
+import click
+
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import local_time, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.forge.cli.client import GIT_S, NUMBER, TrackerClient, as_user, on_item, safe, with_text
+
+_thread = click.argument("thread", type=NUMBER)
+_revision = click.option("--revision", type=NUMBER, metavar="N", help="In this revision, not in the latest.")
+
+
+def _required(text: str | None) -> str:
+    if text is None:
+        raise click.UsageError("give the comment with --message or --file")
+    return text
+
+
+@click.command()
+@on_item
+@click.argument("position", metavar="PATH:LINE")
+@_revision
+@with_text("The comment, in Markdown.")
+def comment(
+    asking: TrackerClient, number: int, position: str, revision: int | None, text: str | None
+) -> None:
+    """Open a thread on a line. PATH:-LINE is a line of the old side."""
+    given = {"position": position, "revision": revision, "text": _required(text)}
+    made = asking.ask("open_thread", wait_s=GIT_S, number=number, **given).result
+    asking.print(made, f"patch {number}: thread {made['thread']}")
+
+
+@click.command()
+@on_item
+@_thread
+@with_text("The answer, in Markdown.")
+def reply(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
+    """Answer in a thread."""
+    made = asking.ask("reply", number=number, thread=thread, text=_required(text)).result
+    asking.print(made, f"patch {number}: comment {made['number']} in thread {thread}")
+
+
+def _set_state(name: str, state: str, summary: str) -> click.Command:
+    @click.command(name, help=summary)
+    @on_item
+    @_thread
+    @with_text("An answer to go with it.")
+    def command(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
+        changed = asking.ask("thread_state", number=number, thread=thread, state=state, text=text).result
+        asking.print(changed, f"patch {number}: thread {thread} is {changed['state']}")
+
+    return command
+
+
+@click.command()
+@on_item
+@click.option("--state", type=click.Choice(["open", "resolved", "all"]), default="all", show_default=True)
+@_revision
+def threads(asking: TrackerClient, number: int, state: str, revision: int | None) -> None:
+    """Show the threads of a patch, with the lines that they are on now."""
+    wanted = None if state == "all" else state
+    found: list[dict[str, Any]] = []
+    for one in asking.ask("threads", wait_s=GIT_S, number=number, state=wanted, revision=revision).items:
+        if "thread" in one:
+            found[-1]["comments"].append(one)
+        else:
+            found.append({**one, "comments": []})
+    asking.print(found, "\n\n".join("\n".join(_lines(one)) for one in found) or "no threads")
+
+
+def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
+    origin, place = thread["origin"], thread["position"] or thread["origin"]
+    state = f"resolved by {thread['resolved_by']}" if thread["resolved_by"] else "open"
+    note = "" if thread["position"] else f", outdated (was in {origin['commit'][:12]})"
+    line = f"{'-' if place['side'] == 'old' else ''}{place['line']}"
+    yield f"thread {thread['number']}: {place['path']}:{line}, {state}{note}".replace("\n", "\\n")
+    yield from (f"  | {text}" for text in origin["context"])
+    for one in thread["comments"]:
+        yield f"  {local_time(one['created_ns'])}  {one['author']} wrote comment {one['number']}"
+        yield indent(one["text"].rstrip(), "      ")
+
+
+@click.command()
+@as_user
+@json_option
+@click.pass_obj
+def waiting(settings: GlobalOptions, /, user: str | None, as_json: bool) -> None:
+    """List what waits for you in all repositories: patches to review or to mend, and what is assigned."""
+    found = TrackerClient(settings, "", user, as_json, "patch").ask("waiting").items
+    if as_json:
+        print_json(found)
+        return
+    columns = "reason", "repository", "kind", "number", "title"
+    rows = [[safe(str(one[name])) for name in columns] for one in found]
+    print_table([name.upper() for name in columns], rows, empty="nothing waits for you")
+
+
+COMMANDS: Final = (
+    comment,
+    reply,
+    _set_state("resolve", "resolved", "Mark a thread as resolved."),
+    _set_state("reopen", "open", "Open a resolved thread again."),
+    threads,
+    waiting,
+)

@@ -1,0 +1,101 @@
+"""Finds the issues that merged commits name, as in "Fixes #3", and builds the operations that close them.
+
+`features/forge/core/refs/update.py` decides which changes of refs close issues, and commits the operations.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.history import Commit, parse_commit
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.ancestry import commits_between, is_ancestor, read_commit
+from aspenfs.features.forge.core.tracker.issue_store import IssueStore, head_mark
+from aspenfs.features.forge.core.tracker.items import CLOSED, ISSUE, OPEN, ItemEvent, TrackerItem
+from aspenfs.features.forge.core.tracker.patch_push import SEARCHED_COMMITS_MAX
+from aspenfs.features.forge.core.txn_builder import TxnBuilder
+from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
+
+NAMED_MAX: Final = 100  # issues that one text closes
+CLOSING_OPERATIONS: Final = 7  # of a transaction, for one issue
+_NUMBER: Final = r"(?:[\w./-]{1,200})?#[0-9]{1,10}\b"
+_CLOSES: Final = re.compile(
+    r"(?<![\w/-])(?:clos(?:e[sd]?|ing)|fix(?:e[sd]|ing)?|resolv(?:e[sd]?|ing))(?::[ \t]*|[ \t]+)(?:issues? )?"
+    rf"({_NUMBER}(?:(?:, and |, ?| and | ){_NUMBER}){{0,{NAMED_MAX}}})",
+    re.IGNORECASE,
+)
+_REVERT: Final = re.compile(r'^Revert ".*', re.MULTILINE)  # git quotes the subject of the reverted commit
+# By path, only the pusher's own git has checked the history. A broken one must not refuse the push.
+_UNREADABLE: Final = (errors.InvalidArgument, errors.TooLarge)
+
+
+def named_issues(text: str, repository: str) -> list[int]:
+    """Returns the numbers that a text names after a closing word, as `#3` or `team/app#3`."""
+    found: list[int] = []
+    for matched in _CLOSES.finditer(_REVERT.sub("", text[:TEXT_BYTES_MAX])) if "#" in text else ():
+        named = re.findall(r"([\w./-]*)#([0-9]+)", matched[1])
+        found += [int(number) for place, number in named if place in ("", repository)]
+    return list(dict.fromkeys(found))[:NAMED_MAX]
+
+
+async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem | None) -> dict[int, str]:
+    """Returns the open issues that a branch's new commits close, each with the newest commit that names it.
+
+    The title and description of a patch count as part of its head's message. `merged` is the patch that the
+    change merges, whose commits are not in the branch if it was squashed.
+    """
+    repository, (name, old, new) = issues.repository, change
+    assert old is not None
+    assert new is not None
+    found: dict[int, str] = {}
+    if not issues.counts(ISSUE)[OPEN]:
+        return found
+    with suppress(*_UNREADABLE):
+        commits = {one: one for one in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX)}
+        if merged is not None and (head := merged.head.encode()) not in commits:
+            squashed = await commits_between(repository, old, head, SEARCHED_COMMITS_MAX)
+            commits = dict.fromkeys((*commits, head, *squashed), new) | commits
+        has_patches = bool(issues.marked(name, limit=1))
+        for identity, recorded in commits.items():
+            commit = parse_commit(identity, await read_commit(repository, identity))
+            patches = issues.marked(name, head_mark(identity.decode())) if has_patches else []
+            texts = [commit.message, *(f"{issues.item(one).title}\n{issues.body(one)}" for one in patches)]
+            for number in _open_issues(issues, texts):
+                if number not in found and not await _has_closed(issues, commit, number):
+                    found[number] = recorded.decode()
+            await repository.chunks.yield_to_loop()
+    return found
+
+
+def _open_issues(issues: IssueStore, texts: list[str]) -> Iterator[int]:
+    for text in texts:
+        for number in named_issues(text, issues.repository.settings.name):
+            with suppress(errors.NotFound):
+                if issues.item(number, ISSUE).state == OPEN:
+                    yield number
+
+
+async def _has_closed(issues: IssueStore, commit: Commit, number: int) -> bool:
+    """Returns whether the commit has closed the issue before: itself, by a merge, or before a rebase."""
+    repository = issues.repository
+    for event in issues.events(number):
+        if event.action == "closed" and (former := event.details.get("commit", "").encode()):
+            with suppress(*_UNREADABLE):  # gc has dropped it
+                closer = parse_commit(former, await read_commit(repository, former))
+                is_copy = (closer.author, closer.subject) == (commit.author, commit.subject)
+                if is_copy or await is_ancestor(repository, commit.id, former):
+                    return True
+    return False
+
+
+def plan_closed(
+    issues: IssueStore, plan: TxnBuilder, number: int, commit: str, who: Principal, now_ns: int
+) -> bool:
+    """Adds the operations that close an issue to `plan`. Returns False if it is closed already."""
+    issue = issues.item(number)
+    if issue.state == OPEN:
+        event = ItemEvent("closed", who.name, now_ns, {"commit": commit})
+        issues.write(plan, issue, issue._replace(state=CLOSED), [event])
+    return issue.state == OPEN

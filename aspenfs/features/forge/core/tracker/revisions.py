@@ -1,0 +1,151 @@
+"""The changes of a patch's revisions: their diffs, and the lines that threads refer to.
+
+A thread stores only the line that it was opened on. Its position in another revision is computed from git's
+diff of the two versions of the file, so a push does no work for threads.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core.git_runner import GitOutput, GitRunner
+from aspenfs.features.forge.core.history import EMPTY_TREE, GitHistory, Rebase
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.issue_store import CONTEXT_CHARS_MAX, CONTEXT_LINES
+from aspenfs.features.forge.core.tracker.items import (
+    NEW,
+    OLD,
+    SIDES,
+    LineAnchor,
+    LinePosition,
+    PatchRevision,
+    ReviewThread,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.validation import check_choice
+from aspenfs.limits import KIB, MIB
+
+PATH_BYTES_MAX: Final = KIB  # of a thread's file
+FILE_BYTES_MAX: Final = 8 * MIB  # of the same: it is read whole
+LINE_MAX: Final = 1_000_000
+_PLACE: Final = re.compile(r"(.+):(-?)([0-9]{1,9})")
+
+
+class ComparedCommits(NamedTuple):
+    """The arguments of `GitHistory.diff`."""
+
+    old: bytes
+    new: bytes
+    rebase: Rebase | None
+
+
+def parse_position(text: str) -> LinePosition:
+    """Parses PATH:LINE, or PATH:-LINE for the old side. Raises InvalidArgument for anything else."""
+    matched = _PLACE.fullmatch(text.strip())
+    if matched is None:
+        raise errors.InvalidArgument(f"{text!r:.100} is neither PATH:LINE nor, for the old side, PATH:-LINE")
+    return LinePosition(matched[1].encode(), OLD if matched[2] else NEW, int(matched[3]))
+
+
+def revision_of(patch: TrackerItem, number: int | None = None) -> PatchRevision:
+    """Returns a revision of a patch, by default the latest. Raises NotFound if there is no such revision."""
+    for revision in reversed(patch.revisions):
+        if number in (None, revision.number):
+            return revision
+    raise errors.NotFound(
+        f"patch {patch.number} has no revision {number}, only the revisions 1 to {len(patch.revisions)}"
+    )
+
+
+class PatchChanges:
+    """Compares the revisions of patches. It needs git on the host, like the diffs of `GitHistory`."""
+
+    def __init__(self, repository: Repository, git: GitRunner) -> None:
+        self._repository, self._history = repository, GitHistory(repository, git)
+
+    async def fork(self, revision: PatchRevision) -> bytes:
+        """Returns the old side of a revision's diff: its merge base, or the empty tree if it has none."""
+        base, head = [await self._history.commit(one.encode()) for one in (revision.base, revision.commit)]
+        return await self._history.merge_base(base, head) or EMPTY_TREE
+
+    async def compared(self, revision: PatchRevision, since: PatchRevision | None = None) -> ComparedCommits:
+        """Returns the sides of a revision's diff: against its branch, or against the revision `since`."""
+        fork, new = await self.fork(revision), revision.commit.encode()
+        if since is None:
+            return ComparedCommits(fork, new, None)
+        former = await self.fork(since)
+        is_rebased = former != fork and EMPTY_TREE not in (former, fork)
+        return ComparedCommits(since.commit.encode(), new, (former, fork) if is_rebased else None)
+
+    async def diff(self, revision: PatchRevision, since: PatchRevision | None = None) -> GitOutput:
+        old, new, rebase = await self.compared(revision, since)
+        return await self._history.diff(old, new, rebase=rebase)
+
+    async def anchor(self, revision: PatchRevision, position: LinePosition) -> LineAnchor:
+        """Returns the anchor for a new thread. Raises InvalidArgument unless the revision has such a line."""
+        path, side, line = position
+        commit, path = revision.commit.encode(), b"/".join(filter(None, path.split(b"/")))
+        if check_choice("side", side, SIDES) == OLD:
+            head, commit = commit, await self.fork(revision)
+            renamed = await self._history.renames(commit, head)
+            path = next((old for old, new in renamed.items() if new == path), path)
+        blob = await self._blob(commit, path) if len(path) <= PATH_BYTES_MAX else None
+        if blob is None:
+            raise errors.InvalidArgument(
+                f"{position!s:.300}: the {side} side of revision {revision.number} has no such file"
+            )
+        lines = await self._lines(blob, line) if 0 < line <= LINE_MAX else []
+        if not lines:
+            raise errors.InvalidArgument(f"{position}: the file has no such line, or is binary")
+        context = (one[: 4 * CONTEXT_CHARS_MAX].decode(errors="replace")[:CONTEXT_CHARS_MAX] for one in lines)
+        return LineAnchor(revision.number, side, commit.decode(), path, line, tuple(context))
+
+    async def _lines(self, blob: bytes, last: int) -> list[bytes]:
+        """Returns the lines of context that end with line `last`, or none if it is no line of text."""
+        reader = await self._history.open(blob)
+        if reader.size > FILE_BYTES_MAX:
+            raise errors.TooLarge(f"a file of more than {FILE_BYTES_MAX // MIB} MiB takes no threads")
+        content = b"".join([await reader.read(at, MIB) for at in range(0, reader.size, MIB)])
+        lines = content.removesuffix(b"\n").split(b"\n", last)
+        if not content or len(lines) < last or b"\0" in content[:8000]:  # binary, as git decides
+            return []
+        return [one.removesuffix(b"\r") for one in lines[max(last - CONTEXT_LINES, 0) : last]]
+
+    async def positions(
+        self, threads: Sequence[ReviewThread], revision: PatchRevision
+    ) -> dict[int, LinePosition | None]:
+        """Returns each thread's position in a revision, by its number. It is None if the thread is outdated:
+        its line was changed or removed, its commit is gone, or this host has no git to find out.
+        """
+        found: dict[int, LinePosition | None] = {}
+        for thread in threads:
+            try:
+                found[thread.number] = await self._position(thread.anchor, revision)
+            except (errors.NotFound, errors.NotSupported, errors.TooLarge):
+                found[thread.number] = None
+            await self._repository.chunks.yield_to_loop()
+        return found
+
+    async def _position(self, anchor: LineAnchor, revision: PatchRevision) -> LinePosition | None:
+        history, head = self._history, revision.commit.encode()
+        origin, target = anchor.commit.encode(), await self.fork(revision) if anchor.side == OLD else head
+        path, line = anchor.path, anchor.line
+        if origin != target:
+            before, after = await self._blob(origin, path), await self._blob(target, path)
+            if after is None:
+                path = (await history.renames(origin, target)).get(path, path)
+                after = await self._blob(target, path)
+            if before is None or after is None:
+                return None
+            line = await history.follow_line(before, after, line)
+        if anchor.side == OLD and await self._blob(head, path) is None:
+            path = (await history.renames(target, head)).get(path, path)
+        return LinePosition(path, anchor.side, line) if line else None
+
+    async def _blob(self, commit: bytes, path: bytes) -> bytes | None:
+        try:
+            entry = await self._history.entry(await self._history.commit(commit), path)
+        except errors.NotFound:
+            return None
+        return None if entry.is_directory or entry.is_submodule else entry.id

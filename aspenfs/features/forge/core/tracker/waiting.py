@@ -1,0 +1,157 @@
+"""What waits for a user in all repositories: patches to review, own patches to mend, and assigned items.
+
+Each node keeps a summary of the open items in memory. The first request builds it, and later ones read only
+the items that have changed since. Nothing is stored, so it also covers what older releases write.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.branch_protection import rules_of
+from aspenfs.features.forge.core.policy import allows
+from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.issue_store import listing_of, read_item, read_thread
+from aspenfs.features.forge.core.tracker.items import KINDS, OPEN, PATCH, REQUEST_CHANGES, TrackerItem
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import prefix_end
+
+REVIEW: Final = "review"
+MEND: Final = "mend"
+ASSIGNED: Final = "assigned"
+GROUPS: Final = (REVIEW, MEND, ASSIGNED)
+CHANGED_MAX: Final = 100_000  # items noted between two requests; beyond that the summary is built again
+_STEP: Final = 200  # index rows or summaries between two yields to the loop
+_ITEM_ID: Final = slice(len(rows.ITEM), len(rows.ITEM) + rows.ID_BYTES + 4)  # the repository's id, a number
+
+
+class WaitingItem(NamedTuple):
+    """An open item that waits for a user. `since_ns` is when it was last revised, or else opened."""
+
+    repository: str
+    number: int
+    kind: str
+    title: str
+    author: str
+    since_ns: int
+    changes_requested_by: tuple[str, ...]
+    open_threads: int
+
+
+class _Summary(NamedTuple):
+    item: TrackerItem  # with its latest revision only
+    authors: frozenset[str]  # of all revisions
+    open_threads: int
+
+
+class WaitingIndex:
+    """The summaries of all open patches and assigned open issues.
+
+    The owner calls `note` for each changed key of the forge, and `forget` after the state was replaced.
+    """
+
+    def __init__(
+        self, store: Store, by_id: Callable[[bytes], Repository], pause: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._store, self._by_id, self._pause = store, by_id, pause
+        self.forget()
+
+    def forget(self) -> None:
+        self._is_used = False
+        self._summaries: dict[bytes, dict[int, _Summary]] = {}  # by repository and number
+        self._unlisted: list[tuple[bytes, bytes]] = []  # ranges of the index of open items
+        self._changed: set[bytes] = set()
+
+    def note(self, key: bytes) -> None:
+        if self._is_used and key.startswith((rows.ITEM, rows.THREAD)):
+            self._changed.add(key[_ITEM_ID])
+            if len(self._changed) > CHANGED_MAX:
+                self.forget()
+
+    async def of(
+        self, who: Principal, may_read: Callable[[Repository], bool]
+    ) -> dict[str, list[WaitingItem]]:
+        """Returns the items of each of `GROUPS` in the repositories that `may_read` admits, newest first."""
+        found: dict[str, list[WaitingItem]] = {group: [] for group in GROUPS}
+        if not who.is_named:
+            return found
+        await self._update()
+        for identity, summaries in list(self._summaries.items()):
+            with suppress(errors.Stale):  # it was deleted
+                repository = self._by_id(identity)
+                if not repository.settings.deleted and may_read(repository):
+                    await self._collect(repository, list(summaries.values()), who, found)
+            await self._pause()
+        return {group: sorted(some, key=lambda one: -one.since_ns) for group, some in found.items()}
+
+    async def _collect(
+        self,
+        repository: Repository,
+        summaries: list[_Summary],
+        who: Principal,
+        found: dict[str, list[WaitingItem]],
+    ) -> None:
+        settings, name = repository.settings, who.name
+
+        @cache
+        def is_reviewer(ref: bytes) -> bool:
+            lists = [rule.reviewers for rule in rules_of(repository, settings, ref) if rule.approvals]
+            return any(allows(some, who) if some else settings.may_write(who) for some in lists or [()])
+
+        for count, (item, authors, open_threads) in enumerate(summaries, 1):
+            current = {one.author: one.verdict for one in item.reviews if one.commit == item.head}
+            objectors = tuple(author for author, verdict in current.items() if verdict == REQUEST_CHANGES)
+            groups = [ASSIGNED] if name in item.assignees else []
+            if name in authors:
+                groups += [MEND] if objectors or open_threads else []
+            elif item.kind == PATCH and name not in current:
+                has_reviewed = any(one.author == name for one in item.reviews)
+                groups += [REVIEW] if has_reviewed or is_reviewer(item.ref) else []
+            for group in groups:
+                since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
+                facts = item.number, item.kind, item.title, item.author, since_ns
+                found[group].append(WaitingItem(settings.name, *facts, objectors, open_threads))
+            if not count % _STEP:
+                await self._pause()
+
+    async def _update(self) -> None:
+        """Reads what has changed. Each step is atomic, so concurrent requests share the work."""
+        while not self._is_used or self._changed or self._unlisted:
+            if not self._is_used:
+                self._unlisted, self._is_used = list(self._listings()), True
+            elif self._changed:
+                item_id = next(iter(self._changed))
+                self._read(item_id)
+                self._changed.remove(item_id)  # only now: a read may fail
+            else:
+                start, end = self._unlisted[-1]
+                keys = [key for key, _ in self._store.range(start, end, limit=_STEP, keys_only=True)]
+                self._changed |= {key[len(rows.LISTED) :][: rows.ID_BYTES] + key[-4:] for key in keys}
+                self._unlisted[-1:] = [(keys[-1] + b"\0", end)] if len(keys) == _STEP else []
+            await self._pause()
+
+    def _listings(self) -> Iterator[tuple[bytes, bytes]]:
+        for key, _ in self._store.range(rows.SETTINGS, prefix_end(rows.SETTINGS), keys_only=True):
+            for kind in KINDS:
+                start = rows.LISTED + key[len(rows.SETTINGS) :] + bytes([listing_of(kind, OPEN)])
+                yield start, prefix_end(start)
+
+    def _read(self, item_id: bytes) -> None:
+        identity, number = item_id[: rows.ID_BYTES], int.from_bytes(item_id[rows.ID_BYTES :])
+        record, summaries = self._store.get(rows.ITEM + item_id), self._summaries.setdefault(identity, {})
+        item = read_item(record.value) if record else None
+        if item is not None and item.state == OPEN and (item.kind == PATCH or item.assignees):
+            threads = self._store.range(rows.THREAD + item_id, prefix_end(rows.THREAD + item_id))
+            summaries[number] = _Summary(
+                item._replace(revisions=item.revisions[-1:], labels=(), marks=()),
+                frozenset(one.author for one in item.revisions),
+                sum(read_thread(row.value).state == OPEN for _, row in threads),
+            )
+        else:
+            summaries.pop(number, None)
+            if not summaries:
+                del self._summaries[identity]

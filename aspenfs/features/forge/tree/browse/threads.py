@@ -1,0 +1,66 @@
+"""The directory threads/ of a patch, with a directory for each discussion of a line."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.tracker.revisions import revision_of
+from aspenfs.features.forge.tree.browse.base import BrowseContext, ComputedFile
+from aspenfs.features.forge.tree.browse.editable_directory import EditableDirectory
+from aspenfs.features.forge.tree.browse.fields import EditableField, NewThreadField, ThreadStateField
+from aspenfs.features.forge.tree.browse.issues import CommentsDirectory, ItemNode
+from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.vfs.tree import Caller
+
+_NUMBER: Final = re.compile(rb"[1-9][0-9]{0,8}")
+
+
+class ThreadsDirectory(ItemNode, EditableDirectory):
+    advice = "to open a thread, write PATH:LINE and your comment to threads/NEW"
+
+    def fields(self) -> Mapping[bytes, EditableField]:
+        return {b"NEW": NewThreadField(self.view, self.number)}
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if not _NUMBER.fullmatch(name):
+            raise errors.NotFound(name)
+        return ThreadDirectory(
+            self.view, self.number, self.view.tracker.thread(self.number, int(name)).number
+        )
+
+    async def names(self) -> Sequence[bytes]:
+        return [b"NEW", *(b"%d" % one for one in range(1, self.view.tracker.thread_count(self.number) + 1))]
+
+
+class ThreadDirectory(ItemNode, EditableDirectory):
+    advice = "to answer, write a file in comments/"
+
+    def __init__(self, view: BrowseContext, number: int, thread: int) -> None:
+        super().__init__(view, number, str(thread))
+        self._thread = thread
+
+    def fields(self) -> Mapping[bytes, EditableField]:
+        return {b"state": ThreadStateField(self.view, self.number, self._thread)}
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        thread = self.view.tracker.thread(self.number, self._thread)
+        match name:
+            case b"comments":
+                return CommentsDirectory(self.view, self.number, self._thread)
+            case b"context":
+                return self.line("context", "\n".join(thread.anchor.context))
+            case b"origin":
+                return self.line("origin", f"{thread.anchor.position} {thread.anchor.commit}")
+            case b"position":
+                latest = revision_of(self.item)
+                return ComputedFile(self.view, (self.key, latest.number), self._position, latest.created_ns)
+        raise errors.NotFound(name)
+
+    async def _position(self) -> bytes:
+        thread = self.view.tracker.thread(self.number, self._thread)
+        positions = await self.view.changes.positions([thread], revision_of(self.item))
+        return f"{positions[thread.number] or 'outdated'}\n".encode()
+
+    async def names(self) -> Sequence[bytes]:
+        return b"comments", b"context", b"origin", b"position", b"state"

@@ -1,0 +1,17 @@
+"""The page /waiting: what waits for the visitor in all repositories."""
+
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.site.web.visit import WebPage
+
+SHOWN_MAX: Final = 200  # of each group
+
+
+async def page(visitor: Visitor) -> WebPage:
+    if visitor.is_anonymous:
+        raise errors.AccessDenied("sign in to see what waits for you")
+    found = await visitor.service.forge.waiting.of(visitor.who, visitor.may_read)
+    groups = {group: (some[:SHOWN_MAX], len(some)) for group, some in found.items()}
+    return WebPage("waiting.html", {"groups": groups})
