@@ -22,6 +22,7 @@ import stat
 import struct
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
@@ -631,6 +632,21 @@ def listen(path: str, mode: int = 0o600) -> tuple[socket.socket, int]:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(fresh)
         raise
+
+
+def listen_for_users(path: Path) -> tuple[socket.socket, int]:
+    """Returns, like `listen`, a socket to which every user can connect, and makes its directory.
+
+    Raises AccessDenied if another user could replace the socket.
+    """
+    above = path.parent
+    with contextlib.suppress(FileExistsError):
+        above.mkdir(0o755)
+    found = above.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:
+        raise errors.AccessDenied(f"{above} must be a directory that only uid {os.geteuid()} can change")
+    above.chmod(0o755)  # whatever the umask
+    return listen(str(path), 0o666)
 
 
 def _refuse_if_served(path: str) -> None:

@@ -9,7 +9,6 @@ import errno
 import logging
 import os
 import socket
-import stat
 from pathlib import Path
 from typing import Any, Final
 
@@ -76,14 +75,7 @@ class UsersSocket:
             if self._path.exists():
                 return listening
             listening.close()  # a successor that failed has removed its name
-        above = self._path.parent
-        with contextlib.suppress(FileExistsError):
-            above.mkdir(0o755)
-        found = above.lstat()
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:
-            raise errors.AccessDenied(f"{above} must be a directory that only uid {os.geteuid()} can change")
-        above.chmod(0o755)  # whatever the umask
-        return server.listen(str(self._path), 0o666)[0]
+        return server.listen_for_users(self._path)[0]
 
     async def _admit(self, user: LocalUser) -> None:
         """Raises AccessDenied unless the user may search each directory above the mountpoint."""

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.check import Problem
     from aspenfs.features.forge.service.context import ForgeService
+    from aspenfs.features.forge.service.ssh_socket import Handler
     from aspenfs.features.forge.tree.tree import ForgeTree
     from aspenfs.features.resources import Resources
     from aspenfs.kv.state import Scannable
@@ -75,7 +76,14 @@ async def _run(resources: Resources, tree: ForgeTree) -> None:
     from aspenfs.features.forge.service import maintenance
 
     service = _service(resources, tree)
+
+    def ssh_handler() -> Handler:
+        from aspenfs.features.forge.web.ssh.commands import SshCommands
+
+        return SshCommands(service).serve
+
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(service.host.ssh.run, ssh_handler)
         nursery.start_soon(service.host.run)
         nursery.start_soon(maintenance.run, service)
         while True:

@@ -35,6 +35,7 @@ COMMANDS: Final = {
         "token",
         "Make a token for git over HTTPS and the web pages.",
     ),
+    "sshd": ("aspenfs.features.forge.cli.sshd", "sshd", "Serve git over SSH: print the lines for sshd."),
     "rename": (__name__, "rename", "Give a repository another name."),
     "delete": (__name__, "delete", "Delete a repository with its history."),
     "gc": (__name__, "gc", "Repack a repository and drop old unreachable objects."),

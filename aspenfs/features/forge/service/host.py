@@ -31,6 +31,7 @@ from aspenfs.features.forge.service.pack_verification import (
 from aspenfs.features.forge.service.page_git import PageGit
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.spool import FileSpool
+from aspenfs.features.forge.service.ssh_socket import SshSocket
 from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)
@@ -52,6 +53,7 @@ class GitHost:
         self.page_git = PageGit(self.git, 4, "pages")
         self.anonymous_page_git = PageGit(self.git, 2, "readers without a token")
         self.last_commits = LastCommits()
+        self.ssh = SshSocket(directory.parent)
         self.packing = trio.Lock()  # gc and fsck: each needs room for a copy of a repository
         self.mirroring: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()  # by repository
         self._nursery: trio.Nursery | None = None

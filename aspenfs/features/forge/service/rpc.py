@@ -17,6 +17,8 @@ from aspenfs.features.forge.service import lfs, mirrors
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.garbage_collection import collect, collect_lfs, time_to_keep_ns
 from aspenfs.features.forge.service.repository_cache import run_git
+from aspenfs.features.forge.service.ssh_certificates import trusted_engine
+from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.secrets.core.fields import duration_s
 
 FSCK_CHARS_MAX: Final = 100_000
@@ -107,7 +109,19 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
             "said": "".join((said, *damaged, *missing))[:FSCK_CHARS_MAX],
         }
 
+    async def ssh(call: Call) -> Mapping[str, Any]:
+        uid, texts = call.params.get("uid"), [call.params.get(name, "") for name in SshSettings._fields[1:]]
+        if not isinstance(uid, int | None) or not all(isinstance(text, str) for text in texts):
+            raise errors.InvalidArgument("uid must be a number or null, and the other parameters texts")
+        settings = None if uid is None else SshSettings(uid, *texts)
+        if settings is not None and settings.authority:
+            await forge.store.barrier()
+            await (await trusted_engine(service, settings.authority)).public_key()
+        service.host.ssh.configure(settings)
+        return {"socket": str(service.host.ssh.path), "uid": os.geteuid()}
+
     handlers = {
+        "ssh": ssh,
         "gc": gc,
         "fsck": fsck,
         "mirror": mirror,

@@ -89,7 +89,9 @@ class RepositoryVisit:
     def page(self, template: str, tab: str, **values: Any) -> WebPage:
         settings, visitor = self.repository.settings, self.visitor
         may_comment = visitor.may_author(self.repository) and settings.may_comment(visitor.who)
+        ssh = visitor.service.host.ssh.settings
         shared = {
+            "ssh_url": f"{ssh.clone_prefix}{settings.name}.git" if ssh and ssh.clone_prefix else "",
             "repository": settings.name,
             "description": settings.description,
             "base": self.base,

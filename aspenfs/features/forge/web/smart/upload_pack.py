@@ -1,8 +1,10 @@
 """Serves clone and fetch by running `git upload-pack` on a copy of the repository for each request."""
 
 import logging
-from contextlib import AbstractAsyncContextManager
-from typing import Final
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, closing, suppress
+from typing import IO, Final
 
 import trio
 
@@ -21,13 +23,14 @@ SERVICE: Final = "git-upload-pack"
 FETCHES_MAX: Final = 12
 ANONYMOUS_FETCHES_MAX: Final = 4  # beside them, so that clients without a token cannot take every turn
 REQUEST_BYTES_MAX: Final = 10 * MIB  # 200,000 wants and haves
+SILENT_S: Final = 120  # of a client whose conversation holds a turn
 _UPLOAD_PACK: Final = (
     "-c", "uploadpack.allowFilter=true",
     "-c", "uploadpackfilter.sparse:oid.allow=false",  # its cost has no bound
     "-c", "uploadpack.allowAnySHA1InWant=true",  # for partial clones; version 2 always allows it
     "-c", "pack.threads=2",
     "-c", "pack.windowMemory=256m",
-    "upload-pack", "--stateless-rpc", "--strict",
+    "upload-pack", "--strict",
 )  # fmt: skip
 
 
@@ -90,6 +93,45 @@ class UploadPackServer:
             if exchange.is_begun:
                 await exchange.end()
 
+    async def converse(
+        self, visitor: Visitor, repository: Repository, source: Callable[[], Awaitable[bytes]], sink: Sink
+    ) -> None:
+        """Serves a whole fetch in version 0 on a stream, where git keeps state between the rounds."""
+
+        async def feed() -> None:
+            with suppress(errors.Closed), closing(pipe):
+                while piece := await source():
+                    await pipe.send_all(piece)
+
+        reading, writing = os.pipe()
+        with os.fdopen(reading, "rb") as stdin, closing(trio.lowlevel.FdStream(writing)) as pipe:
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(feed)
+                    await self._stream(
+                        visitor, repository, [*_UPLOAD_PACK, f"--timeout={SILENT_S}"], stdin, sink
+                    )
+                    nursery.cancel_scope.cancel()
+            except ExceptionGroup as group:
+                raise group.exceptions[0] from None
+
+    async def archive(self, visitor: Visitor, repository: Repository, request: bytes, sink: Sink) -> None:
+        """Serves `git archive --remote`. The caller has checked the arguments in `request`."""
+        await self._stream(visitor, repository, ["upload-archive"], request, sink)
+
+    async def _stream(
+        self,
+        visitor: Visitor,
+        repository: Repository,
+        command: list[str],
+        stdin: bytes | IO[bytes],
+        sink: Sink,
+    ) -> None:
+        async with self._turn(visitor), self._copies.of(repository) as path:
+            code, stderr = await stream_git(path, [*command, "."], sink, stdin=stdin)
+        if code:
+            raise errors.RemoteFailure(stderr.strip() or f"git ended with the code {code}")
+
     def _turn(self, visitor: Visitor) -> AbstractAsyncContextManager[None]:
         return (self._anonymous_turns if visitor.is_anonymous else self._turns).take()
 
@@ -107,7 +149,12 @@ class UploadPackServer:
         """Runs `git upload-pack` on `request`, or for the ref advertisement if that is None, and streams to
         `sink`.
         """
-        arguments = [*_UPLOAD_PACK, *(["--advertise-refs"] if request is None else []), "."]
+        arguments = [
+            *_UPLOAD_PACK,
+            "--stateless-rpc",
+            *(["--advertise-refs"] if request is None else []),
+            ".",
+        ]
         environment = {"GIT_PROTOCOL": f"version={version}"}
         async with self._copies.of(repository) as path:
             code, stderr = await stream_git(

@@ -7,7 +7,7 @@ Certificates are not stored, so signing writes nothing.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import Final
@@ -99,7 +99,7 @@ class SshEngine:
             case "config", _:
                 return await self._configure(request.data)
             case "roles", SecretsOperation.LIST:
-                names = self._storage.names(ROLES)
+                names = self.role_names()
                 info = {one: {"key_type": "ca"} for one in names}
                 return SecretsResponse(data={"keys": names, "key_info": info})
             case "roles", SecretsOperation.READ:
@@ -112,6 +112,9 @@ class SshEngine:
             case verb, _:
                 return await self._certify(name, request, issues=verb == "issue")
         return DONE
+
+    def role_names(self) -> Sequence[str]:
+        return self._storage.names(ROLES)
 
     async def role(self, name: str) -> SshRole:
         """Returns a role. Raises NotFound."""

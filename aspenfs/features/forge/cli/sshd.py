@@ -1,0 +1,105 @@
+"""`aspen forge sshd`: lets one account of this host serve git over SSH, and prints the lines for sshd."""
+
+import os
+import pwd
+import re
+import sys
+from pathlib import Path
+from typing import Final
+
+import click
+
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import EXIT_CODES_HELP, Failure
+from aspenfs.features.forge.cli.forge import ask
+from aspenfs.host import installed
+
+_PACKAGE_PYTHON: Final = "/usr/lib/aspenfs/current/bin/python"  # a build's own path ends at the next upgrade
+_PLAIN: Final = re.compile(r"[\w/.+:@-]+")  # needs no quotes, for sshd or for a shell
+_LINES: Final = """\
+# Git over SSH for aspenfs, printed by `aspen forge sshd`.
+Match User {account}
+    AuthenticationMethods publickey
+    PubkeyAuthentication yes
+    AuthorizedKeysFile none
+    TrustedUserCAKeys none
+    AuthorizedKeysCommand {relay} %k
+    AuthorizedKeysCommandUser {account}
+    ExposeAuthInfo yes
+    ForceCommand exec {relay}
+    AcceptEnv GIT_PROTOCOL
+    DisableForwarding yes
+    PermitTTY no
+    PermitTunnel no
+    PermitUserRC no
+    ClientAliveInterval 60
+Match all"""
+
+
+@click.command(
+    epilog=f"""\b
+Example, on each host:
+  useradd --system --shell /bin/sh --home-dir / --password '*' git
+  aspen forge sshd > /etc/ssh/sshd_config.d/aspenfs.conf
+  systemctl reload ssh
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("account", default="git")
+@click.option("--authority", metavar="PATH", default="", help="Take certificates of this SSH engine too.")
+@click.option("--host", metavar="HOST[:PORT]", default="", help="Show SSH URLs with this host on the pages.")
+@click.option("--url", metavar="URL", default="", help="Where the pages are, for links to patches.")
+@click.option("--off", is_flag=True, help="Stop serving SSH on this host.")
+@click.pass_obj
+def sshd(settings: GlobalOptions, account: str, authority: str, host: str, url: str, off: bool) -> None:
+    """Serve git over SSH through ACCOUNT of this host, by default git, and print the lines for sshd.
+
+    Programs that run as ACCOUNT can act in the forge as anybody who has a key, so use it for nothing else.
+    Each run replaces the options of the last one.
+    """
+    if off:
+        if authority or host or url:
+            raise click.UsageError("--off takes no other option")
+        ask(settings, "ssh", uid=None)
+        return
+    if not re.fullmatch(r"(([\w.-]+|\[[\da-fA-F:]+\])(:\d{1,5})?)?", host):
+        raise click.BadParameter("such as git.example.org, or git.example.org:2222", param_hint="--host")
+    if not re.fullmatch(r"(https?://[\w.:\[\]-]+/?)?", url):
+        raise click.BadParameter("such as https://git.example.org:8200", param_hint="--url")
+    python = _PACKAGE_PYTHON if installed.is_package() else sys.executable
+    if odd := [word for word in (account, python) if not _PLAIN.fullmatch(word)]:
+        raise Failure(f"{odd[0]!r} has characters that sshd or a shell would interpret")
+    user = _account(account)
+    prefix = host and (f"ssh://{account}@{host}/" if ":" in host else f"{account}@{host}:")
+    served = ask(
+        settings, "ssh", uid=user.pw_uid, authority=authority.strip("/"), clone_prefix=prefix, url=url
+    )
+    relay = f"{python} -I -m aspenfs.cli.git_shell {served['socket']} {served['uid']}"
+    click.echo(_LINES.format(account=account, relay=relay))
+    for place in (Path(python).parent, Path(__file__).parent):
+        if closed := [one for one in (place, *place.parents) if _is_closed(one, user)]:
+            click.echo(
+                f"aspen: {account} may be unable to run aspenfs: it cannot enter {closed[-1]}", err=True
+            )
+            break
+
+
+def _account(name: str) -> pwd.struct_passwd:
+    try:
+        user = pwd.getpwnam(name)
+    except KeyError:
+        advice = f"make it: useradd --system --shell /bin/sh --home-dir / --password '*' {name}"
+        raise Failure(f"this host has no account {name}", advice=advice, name="NotFound") from None
+    if os.path.basename(user.pw_shell) in ("nologin", "false", "git-shell"):
+        raise Failure(
+            f"the shell of {name} is {user.pw_shell}, with which sshd can start no command",
+            advice=f"if nothing else uses the account: usermod --shell /bin/sh {name}",
+        )
+    return user
+
+
+def _is_closed(directory: Path, user: pwd.struct_passwd) -> bool:
+    found = directory.stat()
+    return not found.st_mode & (
+        0o100 if found.st_uid == user.pw_uid else 0o010 if found.st_gid == user.pw_gid else 1
+    )

@@ -1,0 +1,96 @@
+"""Decides which entity an SSH certificate stands for (docs/forge/ssh.md).
+
+Its principal must be the entity's id. A name would not do: roles give names such as `deploy` to many people,
+for logins to hosts.
+"""
+
+import base64
+import re
+from typing import Final, NamedTuple
+
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+
+from aspenfs import errors
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.identity.index import IdentityIndex
+from aspenfs.features.secrets.core.identity.rows import ENTITY
+from aspenfs.features.secrets.core.identity.ssh_keys import fingerprint_of
+from aspenfs.features.secrets.core.ssh import keys
+from aspenfs.features.secrets.core.ssh.engine import SshEngine
+
+SUFFIX: Final = "-cert-v01@openssh.com"  # of the type of a certificate
+_ID: Final = re.compile(r"[\w:.@-]{1,200}", re.ASCII)  # needs no escapes in authorized_keys
+_CHECKED_BY_SSHD: Final = {b"source-address", b"verify-required"}  # critical options
+
+
+class CertifiedEntity(NamedTuple):
+    """The holder of a valid certificate. `proof` names its key and serial number, for the reflog."""
+
+    id: str
+    name: str
+    proof: str
+    authority: str  # the public key, as "TYPE BASE64"
+
+
+async def trusted_engine(service: ForgeService, path: str) -> SshEngine:
+    """Returns the SSH engine at `path`.
+
+    Raises Sealed, and InvalidArgument if there is none, or if one of its roles signs for any principal.
+    """
+    await service.secrets.seal.prepare()
+    mounts = service.secrets.opened().mounts
+    mount = (await mounts.table()).get(path)
+    if mount is None or not isinstance(engine := mounts.engine(mount), SshEngine):
+        raise errors.InvalidArgument(f"{path}/ is no secrets engine of the type ssh")
+    for name in engine.role_names():
+        role = await engine.role(name)
+        if role.allow_user_certificates and "*" in fields.texts({"": role.allowed_users}, ""):
+            raise errors.InvalidArgument(
+                f"{path}/roles/{name} has allowed_users=*, so its users could become anybody: "
+                "give git an engine of its own"
+            )
+    return engine
+
+
+async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> CertifiedEntity:
+    """Checks a certificate against the authority of the engine at `path`, and returns its holder.
+
+    Raises AccessDenied unless that authority has signed it, NotPermitted if it is not valid for the forge,
+    and the errors of `trusted_engine`.
+    """
+    if not path:
+        raise errors.AccessDenied("this host takes no certificates: see `aspen forge sshd --authority`")
+    authority = (await (await trusted_engine(service, path)).public_key()).strip()
+    certificate = _signed_by(authority, kind, wire)
+    if certificate.type is not serialization.SSHCertificateType.USER:
+        raise errors.NotPermitted("this is the certificate of a host")
+    if not certificate.valid_after <= service.forge.clock.time_ns() // 10**9 < certificate.valid_before:
+        raise errors.NotPermitted("this certificate has expired, or is not valid yet")
+    if certificate.critical_options.keys() - _CHECKED_BY_SSHD:
+        raise errors.NotPermitted("this certificate has a critical option, such as force-command")
+    index = IdentityIndex(service.forge.store)
+    principals = (one.decode(errors="replace") for one in certificate.valid_principals)
+    named = {one: index.name_of(one) for one in principals if _ID.fullmatch(one)}
+    named = {one: name for one, name in named.items() if name and index.named(ENTITY, name) == one}
+    if len(named) != 1:
+        raise errors.NotPermitted("exactly one principal of a certificate must be the id of an entity")
+    key = certificate.public_key()
+    assert isinstance(key, keys.PublicKey)
+    proof = f"{fingerprint_of(keys.wire_form(key))} serial {certificate.serial:x}"
+    return CertifiedEntity(*named.popitem(), proof, authority)
+
+
+def _signed_by(authority: str, kind: str, wire: bytes) -> serialization.SSHCertificate:
+    try:
+        found = serialization.load_ssh_public_identity(kind.encode() + b" " + base64.b64encode(wire))
+        if (
+            isinstance(found, serialization.SSHCertificate)
+            and keys.public_text(found.signature_key()).strip() == authority
+        ):
+            found.verify_cert_signature()
+            return found
+    except (ValueError, InvalidSignature, UnsupportedAlgorithm, NotImplementedError):
+        pass
+    raise errors.AccessDenied("this certificate is not one of the authority that this host trusts")

@@ -1,0 +1,232 @@
+"""Stock git and the relay, with a script in place of ssh and sshd. `tools/stress git-ssh` has real ones."""
+
+import base64
+import os
+import sys
+import tempfile
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from aspenfs import errors
+from aspenfs.features.forge.core import pkt_line
+from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.ssh_socket import SshSettings
+from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.features.forge.web.ssh.commands import SshCommands
+from aspenfs.features.secrets.core.identity.index import IdentityIndex
+from aspenfs.features.secrets.core.identity.ssh_keys import read_key
+from aspenfs.features.secrets.core.ssh import keys
+from tests.features.forge.gits import commit, run
+from tests.features.forge.packs import pack_of
+from tests.features.forge.teams import ADMIN, MAIN, in_team
+from tests.features.secrets.core.cores import Secrets
+
+SSH = """#!/bin/sh
+for SSH_ORIGINAL_COMMAND; do :; done
+export SSH_ORIGINAL_COMMAND SSH_USER_AUTH={home}/key SSH_CONNECTION='192.0.2.1 1 192.0.2.2 22'
+exec {python} -I -m aspenfs.cli.git_shell {socket} {uid}
+"""
+
+
+def new_key():
+    return keys.public_text(Ed25519PrivateKey.generate().public_key()).strip()
+
+
+class Host:
+    """Ann has `key`. The test's own user is the trusted account."""
+
+    def __init__(self, team, home):
+        self.home, self.secrets, self.key, self.ids = home, Secrets(team.store), new_key(), {}
+        people = PrincipalResolver(team.forge.clock.monotonic_ns, str, IdentityIndex(team.store))
+        self.service = ForgeService(
+            team.forge, GitHost(home / "host"), people, self.secrets.core, SimpleNamespace()
+        )
+        self.socket = self.service.host.ssh
+
+    async def write(self, path, **data):
+        return (await self.secrets("update", path, data)).data
+
+    async def git(self, directory, *arguments, fails=False):
+        command = partial(
+            run, directory, "git", *arguments, GIT_SSH=f"{self.home}/ssh", GIT_SSH_VARIANT="ssh"
+        )
+        done = await trio.to_thread.run_sync(command)
+        assert bool(done.returncode) == fails, done.stdout
+        return done.stdout.decode(errors="replace")
+
+    async def connect(self, command, key=None, verb="session", protocol=""):
+        stream = await trio.open_unix_socket(self.socket.path)
+        hello = "\0".join(["1", verb, (key or self.key).split()[1], "", protocol, command]).encode()
+        await stream.send_all(len(hello).to_bytes(4) + hello)
+        return stream
+
+    async def ask(self, command="", key=None, verb="session", stdin=b""):
+        return await rest(await self.connect(command, key, verb), stdin)
+
+
+async def rest(stream, stdin=b""):
+    """All frames up to the end, as text. The stream stays open for writing, as libgit2 leaves it."""
+    async with stream:
+        with trio.fail_after(30):
+            if stdin:
+                await stream.send_all(stdin)
+            return b"".join([bytes(piece) async for piece in stream]).decode(errors="replace")
+
+
+@asynccontextmanager
+async def serving(team, home):
+    host = Host(team, home)
+    await host.secrets.init()
+    await host.write("sys/policies/acl/git", policy='path "forge/*" { capabilities = ["read", "update"] }')
+    for name in ("ann", "bob"):
+        host.ids[name] = (await host.write("identity/entity", name=name, policies=["git"]))["id"]
+    await host.secrets.core.opened().personal.add_key(host.ids["ann"], read_key(host.key, 1))
+    with tempfile.TemporaryDirectory() as short:
+        host.socket.path = Path(short, "ssh")
+        (home / "key").write_text(f"publickey {host.key}\n")
+        (home / "ssh").write_text(
+            SSH.format(home=home, python=sys.executable, socket=host.socket.path, uid=os.geteuid())
+        )
+        (home / "ssh").chmod(0o755)
+        host.socket.configure(SshSettings(4001, url="https://pages"))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(host.socket.run, lambda: SshCommands(host.service).serve)
+            await trio.testing.wait_all_tasks_blocked()
+            host.socket.settings = host.socket.settings._replace(uid=os.geteuid())
+            yield host
+            nursery.cancel_scope.cancel()
+        assert not host.socket.path.exists()
+
+
+def creation(team, ref):
+    line = f"{'0' * 40} {team.first} {ref}\0report-status"
+    return pkt_line.line(line.encode()) + pkt_line.FLUSH + pack_of()
+
+
+@in_team
+async def test_git_clones_pushes_and_reads_the_reason_of_a_refusal(team, tmp_path):
+    await team.protect(approvals=1)
+    async with serving(team, tmp_path) as host:
+        work = tmp_path / "r"
+        await host.git(tmp_path, "clone", "git@host:r.git")
+        tip = commit(work, "f", os.urandom(300_000).hex())
+        printed = await host.git(
+            work, "push", "-o", "title=Mine", "origin", "main", "main:b", "main:refs/for/main", fails=True
+        )
+        assert "[remote rejected] main -> main (" in printed
+        assert "https://pages/forge/r/-/patches/1" in printed
+        assert (team.ref(MAIN), team.ref("refs/heads/b")) == (team.first, tip)
+        [entry] = await reflog.read(team.repository, [b"refs/heads/b"])
+        assert (entry.user, entry.token) == ("ann", read_key(host.key, 1).fingerprint)
+
+        await team.forge.rename("r", "team/s", ADMIN)
+        printed = await host.git(
+            tmp_path, "-c", "protocol.version=0", "clone", "-b", "b", "--depth=1", "ssh://git@host/r", "old"
+        )
+        assert "now called team/s" in printed
+        assert (tmp_path / "old/f").read_text() == (work / "f").read_text()
+        assert "top/f" in await host.git(work, "archive", "--remote=origin", "--prefix=top/", "b")
+        await host.git(work, "push", "origin", ":b")
+        assert not team.ref("refs/heads/b")
+
+
+@in_team
+async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monkeypatch):
+    monkeypatch.setattr("aspenfs.features.forge.web.ssh.transfers._LAST_FLUSH_S", 0)
+    await team.forge.create("closed", ADMIN, readers=["bob"])
+    await team.forge.rename("closed", "hidden", ADMIN)
+    await team.forge.create("theirs", ADMIN)
+    async with serving(team, tmp_path) as host:
+        assert f"restrict {host.key}\n" in await host.ask(verb="lookup")
+        assert "restrict" not in await host.ask(key=new_key(), verb="lookup")
+        assert "nobody has this key" in await host.ask(key=new_key())
+        for command, expected in {
+            "": "Hello ann!",
+            "sh -c id": "has no shell",
+            "git-upload-pack 'r' --help": "has no shell",
+            "git-upload-pack 'r": "has no shell",
+            "git-upload-pack '../r'": "not the name of a repository",
+            "git upload-pack 'closed.git'": "no repository 'closed' that you may read",
+            "git-receive-pack 'theirs'": "neither a writer nor a contributor",
+        }.items():
+            assert expected in (printed := await host.ask(command))
+            assert "hidden" not in printed
+        arguments = pkt_line.line(b"argument --add-file=ssh\n") + pkt_line.FLUSH
+        assert "takes only" in await host.ask("git-upload-archive r", stdin=arguments)
+        assert "ok refs/heads/a" in await host.ask("git-receive-pack r", stdin=creation(team, "refs/heads/a"))
+
+        monkeypatch.setattr("aspenfs.features.forge.web.ssh.commands.PERSON_SESSIONS_MAX", 2)
+        push, fetch = (
+            await host.connect("git-receive-pack r"),
+            await host.connect("git-upload-pack r", protocol="version=2"),
+        )
+        assert await push.receive_some()
+        assert await fetch.receive_some()
+        assert "too many SSH sessions" in await host.ask("git-receive-pack r")
+        await host.write("identity/entity/name/ann", disabled=True)
+        assert "disabled" in await rest(fetch, pkt_line.line(b"command=ls-refs") + pkt_line.FLUSH)
+        await host.write("identity/entity/name/ann", disabled=False)
+        await host.secrets.core.opened().personal.remove_key(
+            host.ids["ann"], read_key(host.key, 1).fingerprint
+        )
+        assert "nobody has this key" in await rest(push, creation(team, "refs/heads/late"))
+        assert not team.ref("refs/heads/late")
+
+        with pytest.raises(errors.InvalidArgument, match="neither root"):
+            host.socket.configure(SshSettings(0))
+        host.socket.configure(SshSettings(4001))
+        async with await trio.open_unix_socket(host.socket.path) as stream:
+            with trio.fail_after(5):
+                assert await stream.receive_some() == b""  # it is closed before it is asked anything
+
+
+@in_team
+async def test_a_certificate_stands_for_the_one_entity_whose_id_it_names(team, tmp_path):
+    async with serving(team, tmp_path) as host:
+        ann, bob = host.ids.values()
+        role = {"key_type": "ca", "allow_user_certificates": True, "allow_empty_principals": True}
+        for mount in ("ssh", "other"):
+            await host.write(f"sys/mounts/{mount}", type="ssh")
+            await host.write(f"{mount}/config/ca", key_type="ed25519")
+            hosts = {"allow_host_certificates": True, "allowed_domains": "*"}
+            await host.write(
+                f"{mount}/roles/r", **role, **hosts, allowed_users=f"{ann},{bob},ann,bob", ttl=60
+            )
+
+        async def signed(principals, mount="ssh", **more):
+            made = await host.write(
+                f"{mount}/sign/r", public_key=host.key, valid_principals=principals, **more
+            )
+            return made["signed_key"]
+
+        async def check_refused(certificate, cause):
+            assert cause in await host.ask(key=certificate)
+            assert "restrict" not in await host.ask(key=certificate, verb="lookup")
+
+        good = await signed(f"ann,{bob}")
+        await check_refused(good, "takes no certificates")
+        host.socket.settings = host.socket.settings._replace(authority="ssh")
+        assert "Hello bob!" in await host.ask(key=good)
+        assert f'cert-authority,principals="{bob}" ssh-ed25519' in await host.ask(key=good, verb="lookup")
+        for principals in ("bob", "", f"{ann},{bob}"):
+            await check_refused(await signed(principals), "exactly one principal")
+        await check_refused(await signed(bob, "other"), "not one of the authority")
+        changed = base64.b64decode(good.split()[1]).replace(bob.encode(), ann.encode())
+        await check_refused(f"type {base64.b64encode(changed).decode()}", "not one of the authority")
+        await check_refused(await signed(bob, cert_type="host"), "of a host")
+        await check_refused(await signed(bob, critical_options={"force-command": "true"}), "critical option")
+        await host.write("identity/entity/name/bob", disabled=True)
+        assert "disabled" in await host.ask(key=good)
+        team.forge.clock.wall_ahead_ns += 61 * 10**9
+        await check_refused(good, "expired")
+        await host.write("ssh/roles/any", **role, allowed_users="*")
+        await check_refused(good, "could become anybody")
