@@ -34,10 +34,12 @@ class _Service:
     """
 
     def __init__(self, repository: str, name: str, output: BufferedIOBase) -> None:
+        self._repository = repository
         self._base, self._name, self._output = f"/forge/{repository}.git", name, output
 
     def advertise(self) -> None:
         with self._request("GET", f"info/refs?service={self._name}", None) as answer:
+            _advise_on_lfs(f"file://MOUNTPOINT/forge/{self._repository}.git", "aspen-lfs" in answer.headers)
             self._output.write(b"\n")  # connected
             if self._name == "git-receive-pack":
                 _read_section(answer)  # names the service, on HTTP only
@@ -77,6 +79,7 @@ def main() -> None:
     try:
         if ":" in address:  # as in no repository's name
             url = f"https://{address}/forge/{check_repository(rest)}.git"
+            _advise_on_lfs(f"{url}/info/lfs", False)
             os.execvp("git", ["git", "remote-https", remote, url])
         with open(0, "rb", closefd=False) as source, open(1, "wb", closefd=False) as output:
             _serve(check_repository(place), source, output)
@@ -86,6 +89,17 @@ def main() -> None:
         sys.exit(1)  # git has ended
     except (OSError, http.client.HTTPException) as error:
         sys.exit(f"git-remote-aspen: the connection to the daemon broke ({error}): see `aspen status`")
+
+
+def _advise_on_lfs(url: str, remote_has_objects: bool) -> None:
+    """Prints the setting that git-lfs needs, which takes an aspen:// address for that of an SSH host."""
+    if remote_has_objects or os.path.isdir(os.path.join(os.environ.get("GIT_DIR", ".git"), "lfs/objects")):
+        import subprocess
+
+        query = ["git", "config", "--get-regexp", r"^(lfs\.url|remote\..*\.lfsurl)$"]
+        if subprocess.run(query, stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode:
+            advice = f"`git config lfs.url {url}`, or `git clone -c lfs.url=...`"
+            print(f"hint: git-lfs does not know aspen:// addresses; it needs {advice}", file=sys.stderr)
 
 
 def _serve(repository: str, source: BufferedIOBase, output: BufferedIOBase) -> None:

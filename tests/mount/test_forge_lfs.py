@@ -82,6 +82,11 @@ def test_a_clone_a_view_and_a_page_have_the_content(scene: Scene, tmp_path: Path
     scene.git(tmp_path, "clone", scene.server.url(scene.name, scene.tokens["cy"]), "clone")
     assert (tmp_path / "clone/large.bin").read_bytes() == CONTENT
     assert (scene.forge / scene.name / "HEAD/large.bin").read_bytes() == CONTENT
+    assert scene.ask("cy", "GET", f"../../../{Path(scene.name).name}/-/raw/main/large.bin").content == CONTENT
+    for directory, is_advised in ((tmp_path, True), (scene.work, False)):
+        setting = ("-c", "lfs.url=file:///x") * (not is_advised)
+        printed = scene.server.git(directory, *setting, "ls-remote", f"aspen://{scene.name}")
+        assert ("git config lfs.url file://" in printed) == is_advised
     assert scene.server.call("forge.show", name=scene.name)["lfs_bytes"] == LARGE.size
 
     def page(path):

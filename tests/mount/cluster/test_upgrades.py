@@ -1,5 +1,6 @@
 """Nodes of an earlier release and of this one are one cluster during an upgrade; then a level rises."""
 
+import hashlib
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -293,10 +294,15 @@ def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: 
             write(user, "auth/token/renew", token=login(maker)["auth"]["client_token"])
         assert "on n2, n3" in first.refused("snapshot", "create")
         assert "on n2, n3" in first.refused("snapshot", "schedule", "daily=7")
+        first.aspen("forge", "create", "large")
+        oid = hashlib.sha256(b"x").hexdigest()
+        store = f"cd forge/large.git/lfs; printf x > tmp/x; mv tmp/x objects/{oid[:2]}/{oid[2:4]}/{oid}"
+        assert first.sh(f"{store} || echo refused") == "refused\n"
         for node in (second, last):
             upgrade(node)
             restart(node, cluster)
         wait_level(cluster, levels.KNOWN)
+        first.sh(store)
         first.aspen("snapshot", "create", "upgraded")
         assert last.sh("rm files/by-1; cat .snapshots/upgraded/files/by-1") == "files\n"
         assert last.aspen("check").decode().endswith("clean\n")

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from aspenfs import errors
 from aspenfs.console.output import Failure
 from aspenfs.features.forge.core.lfs import copying, pointers
 from aspenfs.features.forge.core.lfs.pointers import Pointer
@@ -39,7 +40,7 @@ def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) ->
     cause = "the source did not supply them"
     try:
         if wanted and subprocess.run(["git", "lfs", "version"], capture_output=True, check=False).returncode:
-            raise OSError(0, copying.NO_PROGRAM)
+            raise errors.NotSupported(copying.NO_PROGRAM)
         for group in copying.groups(wanted):
             with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
                 git(scratch, "init", "--quiet", "--bare", "--template=")
@@ -50,12 +51,10 @@ def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) ->
                 for pointer in group:
                     if _is_object(Path(scratch), pointer):
                         _store(Path(scratch), Path(path), pointer)
+    except errors.NotSupported as error:
+        cause = str(error)
     except OSError as error:
-        cause = (
-            f"{error.strerror} (the log that `aspen status` names may say more)"
-            if error.errno
-            else error.args[1]
-        )
+        cause = f"{error.strerror} (the log that `aspen status` names may say more)"
     if not (missing := lacking(wanted)):
         return []
     advice = "keep the source; `git lfs push --all` from a clone that has them adds them"

@@ -29,7 +29,7 @@ class LfsMirror:
         self, repository: Repository, address: str, directory: Path, git: Callable[..., Awaitable[bytes]]
     ) -> None:
         self._repository, self._directory, self._git = repository, directory, git
-        self._options = copying.options(address)
+        self._address = address
 
     async def fetch(self, named: Collection[Pointer], clock: Clock) -> str:
         """Stores the objects that the repository lacks. One that fails does not stop the others."""
@@ -86,7 +86,9 @@ class LfsMirror:
 
     async def _run(self, path: Path, *arguments: str) -> None:
         try:
-            await self._git(path, *self._options, *arguments)
+            await self._git(path, *copying.options(self._address), *arguments)
+        except errors.NotSupported as error:
+            raise errors.Unavailable(str(error)) from None
         except errors.Unavailable as error:
             said = str(error).partition(": ")[2] or str(error)
             is_absent = "'lfs' is not a git command" in said

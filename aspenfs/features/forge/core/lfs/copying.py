@@ -8,6 +8,7 @@ the copied history must not choose where requests go.
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.features.forge.core import remotes
 from aspenfs.features.forge.core.lfs.pointers import OBJECT_BYTES_MAX, Pointer
 from aspenfs.limits import GIB
@@ -20,10 +21,12 @@ NO_PROGRAM: Final = "git-lfs is not installed on this host"
 
 
 def options(address: str) -> list[str]:
-    """Returns the options of git for `FETCH` and `PUSH`."""
+    """Returns the options of git for `FETCH` and `PUSH`. Raises NotSupported if git-lfs cannot reach it."""
     host, _, name = address.removeprefix("aspen://").partition("/")
-    if address.startswith("aspen://") and ":" in host:  # as git-remote-aspen does
-        address = f"https://{host}/forge/{name}"
+    if address.startswith("aspen://"):
+        if ":" not in host:  # git-lfs would connect to an SSH host called aspen
+            raise errors.NotSupported("git-lfs does not know aspen:// addresses: use a path or HTTPS")
+        address = f"https://{host}/forge/{name}"  # as git-remote-aspen does
     settings = (f"remote.other.url={address}", "lfs.storage=lfs", "lfs.locksverify=false")
     return [word for setting in settings for word in ("-c", setting)]
 

@@ -20,6 +20,7 @@ class HttpExchange:
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self.request = HTTPConnection(scope)
         self.is_begun = False  # the answer's status is sent
+        self.headers = list(_HEADERS)  # of the answer
         self._receive, self._send = receive, send
         self._has_more = True
         self._rest = memoryview(b"")  # of the last piece of the body
@@ -93,7 +94,7 @@ class HttpExchange:
 
     async def begin(self, content_type: str, status: int = 200, *more: tuple[bytes, bytes]) -> None:
         self.is_begun = True
-        headers = [(b"content-type", content_type.encode()), *_HEADERS, *more]
+        headers = [(b"content-type", content_type.encode()), *self.headers, *more]
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
     async def write(self, data: bytes) -> None:

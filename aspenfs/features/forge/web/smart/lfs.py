@@ -28,6 +28,7 @@ from aspenfs.web.worker import client_of
 
 MEDIA_TYPE: Final = "application/vnd.git-lfs+json"
 BATCH_OBJECTS_MAX: Final = 500  # git-lfs sends 100; they fit a small body
+_ANONYMOUS_PIECE_BYTES: Final = CHUNK_BYTES_MAX // 4  # in memory for each download that anybody can start
 _RANGE: Final = re.compile(r"bytes=(\d{0,19})-(\d{0,19})")
 _UNLOCK: Final = re.compile("locks/([^/]+)/unlock")
 
@@ -39,7 +40,7 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     oid, status = path.removeprefix("objects/"), 200
     names_object = oid != path and OID.fullmatch(oid)
     if names_object and method in ("GET", "HEAD"):
-        return await _download(exchange, repository, oid)
+        return await _download(exchange, visitor, repository, oid)
     if names_object and method == "PUT":
         result = await _upload(exchange, visitor, repository, oid)
     elif (method, path) == ("POST", "objects/batch"):
@@ -139,7 +140,7 @@ async def _upload(exchange: HttpExchange, visitor: Visitor, repository: Reposito
     return {}
 
 
-async def _download(exchange: HttpExchange, repository: Repository, oid: str) -> None:
+async def _download(exchange: HttpExchange, visitor: Visitor, repository: Repository, oid: str) -> None:
     stored, headers = repository.lfs.find(oid), exchange.request.headers
     if stored is None:
         raise missing_error(repository, oid)
@@ -150,6 +151,7 @@ async def _download(exchange: HttpExchange, repository: Repository, oid: str) ->
     if part is not None:
         more["content-range"] = f"bytes {f'{part[0]}-{part[-1]}' if part else '*'}/{stored.size}"
     offset = span.stop if exchange.request.scope["method"] == "HEAD" else span.start
+    step = _ANONYMOUS_PIECE_BYTES if visitor.is_anonymous else CHUNK_BYTES_MAX
     await exchange.read_all(0)
     await exchange.begin(
         "application/octet-stream", status, *((name.encode(), value.encode()) for name, value in more.items())
@@ -163,7 +165,7 @@ async def _download(exchange: HttpExchange, repository: Repository, oid: str) ->
         async with trio.open_nursery() as nursery:
             nursery.start_soon(notice_disconnect)
             while offset < span.stop:
-                length = min(span.stop - offset, CHUNK_BYTES_MAX - offset % CHUNK_BYTES_MAX)
+                length = min(span.stop - offset, step - offset % step)
                 await exchange.write(await reader.read(offset, length))
                 await trio.lowlevel.checkpoint()
                 offset += length

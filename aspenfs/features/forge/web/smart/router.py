@@ -43,6 +43,8 @@ def routes(service: ForgeService) -> list[BaseRoute]:
         server = servers.get(exchange.request.query_params.get("service", ""))
         if server is None:
             raise errors.NotPermitted("only git's smart protocol is served: ?service=git-upload-pack")
+        if repository.lfs.oids(limit=1):  # for git-remote-aspen
+            exchange.headers.append((b"aspen-lfs", b"1"))
         await server.advertise(exchange, visitor, repository)
 
     return [
