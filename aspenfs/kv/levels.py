@@ -22,6 +22,7 @@ DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the l
 OBJECTS: Final = 3  # chunks may be in an object store, and on no node
 QUOTAS: Final = 3  # inodes carry the tag of a quota, and changes count in its usage
 TRASH: Final = 3  # removed files are kept without a name
+FORGE_IMPORTS: Final = 4  # records of imports from other forges, which older releases would not delete
 SAFE_PASSES: Final = 4  # no member loses sealed rows by a rotation during its pass
 CLUSTER_ACL: Final = 4  # the mount option `acl` is recorded, and every later mount turns it on
 HOOK_SETTINGS: Final = 4  # hooks with headers, proxies, several keys, jitter, and other new settings

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.calling import REFUSED, Aspen
-from tests.features.forge.gits import commit, git, make, refused, run
+from tests.features.forge.gitea_answers import CREATED_NS, TOKEN, FakeGitea, at, issue, written
+from tests.features.forge.gits import PLAIN, commit, git, make, refused, run
 from tests.mount.forking import forked
 from tests.mount.mounting import BIN, Mount
 
@@ -95,6 +96,72 @@ def import_notes(mount: Mount, source: Path, name: str) -> str:
     done = run(source, *command, PATH=mount.environment["PATH"])
     assert done.returncode == 0, done.stdout
     return done.stdout.decode()
+
+
+def test_an_import_from_gitea_is_continued_and_repeated(mount, tmp_path, monkeypatch) -> None:
+    for name, value in {**PLAIN, "GITEA_TOKEN": TOKEN}.items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "ann").mkdir()
+    source, aspen = make(tmp_path / "ann/app.git"), Aspen(mount.state)
+    base = git(source, "rev-parse", "HEAD")
+    git(source, "checkout", "-q", "--detach")
+    reviewed = commit(source, "f", "replaced by a forced push\n")
+    git(source, "reset", "-q", "--hard", base)
+    git(source, "update-ref", "refs/pull/3/head", head := commit(source, "f", "from a fork\n"))
+    git(source, "checkout", "-q", "main")
+    with FakeGitea(tmp_path) as gitea:
+        gitea.answers |= {
+            "/issues": [
+                issue(3, "Pull", pull_request={"merged": False}),
+                issue(2, "Done", state="closed", closed_at=at(5), assets=[{}]),
+                issue(1, "Bug", labels=[{"name": "bug"}], assignees=[{"login": "bob"}]),
+            ],
+            "/issues/comments": [written(n, "bob", f"c{n}", n, issue_url="/issues/1") for n in (1, 2, 3)],
+            "/issues/2/timeline": [written(9, "cy", "", type="close")],
+            "/pulls/3": {
+                "state": "open",
+                "merge_base": base,
+                "base": {"ref": "main"},
+                "head": {"repo_id": 8},
+            },
+            "/pulls/3/reviews": [
+                written(1, "bob", "Good", state="APPROVED", commit_id=reviewed, comments_count=1),
+                written(2, "ann", "A draft", state="PENDING", comments_count=0),
+            ],
+            "/pulls/3/reviews/1/comments": [written(4, "bob", "Why?", path="f", position=1, diff_hunk="+x")],
+            "/releases": [{"id": 1}],
+        }
+        gitea.faults |= {"/issues": [(429, {"Retry-After": 0})], "/pulls/3": [(500, {})]}
+        line = f"forge import {gitea.url} moved --gitea --user bob=robert"
+        assert "imported: refs (1), new issues (2)" in aspen(line, REFUSED)
+        assert aspen("issue create moved Ours") == "4\n"
+        gitea.answers["/issues"].insert(0, issue(4, "Theirs"))
+        said = aspen(line)
+        for text in (
+            "unchanged (2), new patches (1)",
+            "#4 has the number 5",
+            "attachments (1)",
+            "releases (1)",
+        ):
+            assert text in said
+        assert "imported: unchanged (4)\n" in aspen(line)
+        aspen("forge create local")
+        assert "--existing" in aspen(f"forge import {gitea.url} local --gitea", REFUSED)
+    shown = json.loads(aspen("forge show moved --json"))
+    assert (shown["readers"], shown["description"]) == ([], "An app")
+    found = json.loads(aspen("issue list moved --state all --json"))
+    assert [one["title"] for one in found] == ["Theirs", "Ours", "Done", "Bug"]
+    fields = [found[-1][name] for name in ("author", "created_ns", "labels", "assignees", "comment_count")]
+    assert fields == ["gitea:ann", CREATED_NS, ["bug"], ["robert"], 3]
+    assert "gitea:cy closed" in aspen("issue show moved 2")
+    patch = json.loads(aspen("patch show moved 3 --json"))
+    assert ([one["commit"] for one in patch["revisions"]], patch["reviews"]) == ([reviewed, head], [])
+    assert [(one["text"], one["thread"]) for one in patch["timeline"] if "text" in one] == [
+        ("Good", 0),
+        ("Why?", 1),
+    ]
+    assert "+from a fork" in aspen("patch diff moved 3")
+    assert json.loads(aspen("check --json"))["clean"]
 
 
 def test_rules_hold_where_the_ref_changes(mount: Mount) -> None:

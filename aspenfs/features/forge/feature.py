@@ -55,12 +55,14 @@ def _service(resources: Resources, tree: ForgeTree) -> ForgeService:
 
 
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
+    from aspenfs.features.forge.service.import_rpc import import_commands
     from aspenfs.features.forge.service.rpc import forge_commands
     from aspenfs.features.forge.service.self_service import with_self_service
     from aspenfs.features.forge.service.tracker_rpc import tracker_commands
 
     service = _service(resources, tree)
-    return with_self_service(service, {**forge_commands(service), **tracker_commands(service)})
+    commands = {**forge_commands(service), **tracker_commands(service), **import_commands(service)}
+    return with_self_service(service, commands)
 
 
 def _routes(resources: Resources, tree: ForgeTree) -> Sequence[BaseRoute]:

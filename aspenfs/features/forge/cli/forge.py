@@ -40,7 +40,7 @@ COMMANDS: Final = {
     "delete": (__name__, "delete", "Delete a repository with its history."),
     "gc": (__name__, "gc", "Repack a repository and drop old unreachable objects."),
     "fsck": (__name__, "fsck", "Verify every object of a repository."),
-    "import": ("aspenfs.features.forge.cli.remotes", "import_", "Bring a repository in, from a path or URL."),
+    "import": ("aspenfs.features.forge.cli.remotes", "import_", "Bring a repository in: path, URL or Gitea."),
     "mirror": ("aspenfs.features.forge.cli.remotes", "mirror", "Follow another repository, or push to one."),
 }
 

@@ -4,7 +4,6 @@ An import runs git as the caller, who can answer its prompts. A mirror is run by
 """
 
 import os
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -25,25 +24,69 @@ from aspenfs.features.forge.cli.forge import (
     print_lines,
     setting_options,
 )
+from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.cli.lfs import copy_objects
 from aspenfs.features.forge.core import remotes
 
 
-@click.command("import")
+@click.command(
+    "import",
+    epilog="""\b
+Examples:
+  aspen forge import https://example.org/lib.git team/lib
+  aspen forge import https://git.example.org/team/app --gitea --token-file FILE""",
+)
 @click.argument("source", metavar="PATH-OR-URL")
 @click.argument("name", required=False)
 @setting_options
+@click.option(
+    "--gitea",
+    "--forgejo",
+    is_flag=True,
+    help="Also take issues, pull requests and reviews from its API. Can be repeated.",
+)
+@click.option(
+    "--token-file",
+    metavar="FILE",
+    help="With --gitea: has the token; - is stdin.  [default: $GITEA_TOKEN, or git's credential helper]",
+)
+@click.option(
+    "--user",
+    "people",
+    multiple=True,
+    metavar="LOGIN=NAME",
+    help="With --gitea: record LOGIN as the local user NAME, not as gitea:LOGIN; several times.",
+)
+@click.option("--existing", is_flag=True, help="With --gitea: add to a repository that no such import made.")
 @click.pass_obj
-def import_(settings: GlobalOptions, /, source: str, name: str | None, **given: Any) -> None:
+def import_(
+    settings: GlobalOptions,
+    /,
+    source: str,
+    name: str | None,
+    gitea: bool,
+    token_file: str | None,
+    people: tuple[str, ...],
+    existing: bool,
+    **given: Any,
+) -> None:
     """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
 
-    git fetches them as you, with your keys. If that fails, no repository is left. git-lfs copies the content
-    of Git LFS files. The command names what it leaves behind, such as other refs.
+    git fetches them as you, with your keys. If that fails, no repository is left, except with --gitea.
+    git-lfs copies the content of Git LFS files. The command names what it leaves behind, such as other refs.
     """
+    if gitea:
+        from aspenfs.features.forge.cli.gitea_import import command
+
+        options = given_options(**given)
+        command.run(settings, source, name, options, token_file=token_file, people=people, existing=existing)
+        return
+    if token_file or people or existing:
+        raise click.UsageError("--token-file, --user and --existing need --gitea")
     if os.path.exists(source):
         source = os.path.abspath(source)
     public = escape_bytes(os.fsencode(remotes.without_credentials(source)))
-    listed = _git("/", "ls-remote", "--symref", "--", source)
+    listed = run_git("/", "ls-remote", "--symref", "--", source)
     if listed is None:
         raise Failure(f"git could not fetch {public}", advice="check the address with `git ls-remote`")
     with failures():
@@ -58,7 +101,7 @@ def import_(settings: GlobalOptions, /, source: str, name: str | None, **given: 
         if theirs.refs:
             _fetch(path, source, public, theirs)
         if theirs.head is not None and given["branch"] is None:
-            _git(path, "symbolic-ref", "HEAD", os.fsdecode(theirs.head))
+            run_git(path, "symbolic-ref", "HEAD", os.fsdecode(theirs.head))
     except BaseException:
         with suppress(Failure):  # the first failure is the one to report
             ask_patiently(settings, "delete", name=name)
@@ -73,19 +116,21 @@ def _left_behind(listed: bytes) -> Iterator[str]:
     if others := remotes.count_other_refs(listed):
         counts = ", ".join(f"{escape_bytes(pattern)} ({count})" for pattern, count in sorted(others.items()))
         yield f"the refs {counts}; `git push` can bring those that you need"
+    if b"refs/pull/*" in others:
+        yield "issues and pull requests; from Gitea or Forgejo, add --gitea --existing to take them"
 
 
 def _fetch(path: str, source: str, public: str, theirs: remotes.RemoteRefs) -> None:
     options = ["--quiet", "--no-write-fetch-head", "--no-tags", *["--progress"] * os.isatty(2)]
     with _closing_no_issues(path):
-        fetched = _git(path, "--git-dir=.", "fetch", *options, "--", source, *remotes.REFSPECS)
+        fetched = run_git(path, "--git-dir=.", "fetch", *options, "--", source, *remotes.REFSPECS)
     if fetched is None:
         raise Failure(
             f"git could not fetch {public}",
             advice="if the forge refused an object, the reason is in the log that `aspen status` names; "
             "a shallow clone needs `git fetch --unshallow` first",
         )
-    missing = theirs.refs.keys() - remotes.read_listing(_git(path, "ls-remote", ".") or b"").refs.keys()
+    missing = theirs.refs.keys() - remotes.read_listing(run_git(path, "ls-remote", ".") or b"").refs.keys()
     if missing:  # git only warns of refs whose history is cut off
         raise Failure(
             f"git left out {escape_bytes(min(missing))}", advice=f"it was just deleted, or {remotes.SHALLOW}"
@@ -103,24 +148,6 @@ def _closing_no_issues(path: str) -> Iterator[None]:
     finally:
         with suppress(OSError):  # the daemon drops the locks of a process that has ended
             lock.unlink()
-
-
-def _git(directory: str, *arguments: str, stdin: bytes | None = None) -> bytes | None:
-    """Runs git and returns its stdout, or None if it fails. Its stderr goes to the terminal."""
-    environment = {
-        name: value for name, value in os.environ.items() if name not in remotes.REPOSITORY_VARIABLES
-    }
-    try:
-        done = subprocess.run(
-            ["git", "-C", directory, *arguments],
-            env=environment,
-            input=stdin,
-            stdout=subprocess.PIPE,
-            check=False,
-        )
-    except FileNotFoundError:
-        raise Failure("this host has no git", advice="install it, or import on another host") from None
-    return None if done.returncode else done.stdout
 
 
 @click.command(

@@ -10,7 +10,7 @@ from aspenfs.features.forge.core.policy import RefRule, RepositorySettings, allo
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import unpack
-from aspenfs.features.forge.core.tracker.items import APPROVE, Review, TrackerItem
+from aspenfs.features.forge.core.tracker.items import APPROVE, IMPORTED, MIGRATED, Review, TrackerItem
 
 SUCCESS: Final = "success"
 CHECK_STATES: Final = ("pending", SUCCESS, "failure", "error")
@@ -57,9 +57,11 @@ def counting(settings: RepositorySettings, patch: TrackerItem, reviewers: Sequen
     """Returns the reviews that count: those of the patch's head by `reviewers`, or by writers if that is
     empty.
 
-    Reviews by anybody who has pushed a revision of the patch do not count.
+    Reviews by anybody who has pushed a revision of the patch do not count, nor do those by the namesake of an
+    imported author, who is probably the same person.
     """
     authors = {revision.author for revision in patch.revisions}
+    authors |= {name.partition(":")[2].lower() for name in authors if name.startswith((IMPORTED, MIGRATED))}
     return [
         review
         for review in patch.reviews

@@ -36,8 +36,9 @@ LISTED: Final = KEYSPACE + b"x"  # id, kind and state, number -> nothing
 MARK: Final = KEYSPACE + b"b"  # id, branch, mark, number of an open patch -> nothing
 THREAD: Final = KEYSPACE + b"T"  # id, number, number of a thread -> its line, and who has resolved it
 CHECKS: Final = KEYSPACE + b"k"  # id, commit -> results of checks
+IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: docs/dev/design/forge-import.md
 # The rows of a repository, many of each kind, that name no chunks.
-PLAIN: Final = (REF, REFLOG, LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, THREAD, CHECKS)
+PLAIN: Final = (REF, REFLOG, LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
 ID_BYTES: Final = 8
 TIME_BYTES: Final = 8
 DIGEST_BYTES: Final = 32

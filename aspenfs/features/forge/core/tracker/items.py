@@ -38,6 +38,10 @@ THREAD_STATES: Final = (OPEN, RESOLVED)
 
 SOURCE_MARK: Final = "source "  # and the name of the branch that a patch follows
 
+# These precede the names of imported people. No local user's name begins with them.
+IMPORTED: Final = "gitea:"
+MIGRATED: Final = "migrated:"  # from another forge into Gitea
+
 
 class PatchRevision(NamedTuple):
     """One pushed version of a patch. `base` is the branch's tip at that time; the diff is `base...commit`."""

@@ -1,0 +1,1 @@
+"""`aspen forge import --gitea`: reads a repository from the API of Gitea or Forgejo."""

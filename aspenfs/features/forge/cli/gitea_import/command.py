@@ -1,0 +1,339 @@
+"""Runs an import from Gitea or Forgejo: the lists, the git objects, the refs, then each item in turn.
+
+It deletes nothing when it fails, because the same command continues it.
+"""
+
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from hashlib import sha256
+from itertools import chain
+from typing import Any, Final
+
+import click
+import msgpack
+
+from aspenfs import errors
+from aspenfs.client.connection import ControlClient, ControlResponse
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure, escape_bytes, failures
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.forge.cli.forge import LONG_S, path_of
+from aspenfs.features.forge.cli.git import run_git
+from aspenfs.features.forge.cli.gitea_import.conversion import Converter, Json, commit_id, line, time_ns
+from aspenfs.features.forge.cli.gitea_import.source import Refused, Source
+from aspenfs.features.forge.cli.lfs import copy_objects
+from aspenfs.features.forge.core import remotes
+from aspenfs.features.forge.core.names import HEADS
+from aspenfs.features.forge.core.policy import DESCRIPTION_CHARS_MAX
+from aspenfs.features.forge.core.tracker import items
+from aspenfs.features.forge.core.tracker.importer import VERSIONS_MAX, SourceEntry, SourceItem
+from aspenfs.features.forge.core.validation import check_label
+
+_BATCH: Final = 25  # refs or entries in one request; an entry has up to 64 KiB
+_PULL_HEAD: Final = re.compile(rb"^([0-9a-f]{40})\trefs/pull/(\d+)/head$", re.MULTILINE)
+_COUNTED: Final = {
+    "releases": ("/releases", "; their tags are imported"),
+    "milestones": ("/milestones", ""),
+    "wiki pages": ("/wiki/pages", "; the wiki is a repository of its own, whose address ends in .wiki.git"),
+    "branch protections": ("/branch_protections", "; `aspen forge policy` sets rules"),
+    "webhooks": ("/hooks", ""),
+}
+_NEVER: Final = (
+    "access rights, reactions, projects, packages, results of checks, requests for review, unused labels, "
+    "files attached to reviews, and the history of titles, labels and assignees, if there are any"
+)
+
+
+def run(
+    settings: GlobalOptions,
+    address: str,
+    name: str | None,
+    options: Mapping[str, Any],
+    *,
+    token_file: str | None,
+    people: Sequence[str],
+    existing: bool,
+) -> None:
+    """Imports the repository at `address`, and prints the result. `options` are those of `create`."""
+    progress = ProgressReporter(quiet=False)
+    with failures(), settings.client(timeout_s=LONG_S) as client:
+        converter, source = Converter(_people(people)), Source(address, token_file, progress.say)
+        name = name or source.name
+        job = _Import(client, source, converter, progress, name, path_of(settings, name))
+        try:
+            job.run(options, existing=existing)
+        except (LookupError, TypeError, ValueError, AttributeError) as error:
+            raise Failure(
+                f"{source.address} gave an answer that Gitea does not give ({type(error).__name__})"
+            ) from error
+        finally:
+            for text in job.report():
+                click.echo(escape_bytes(text.encode(errors="replace")), err=True)
+    click.echo(job.path)
+
+
+def _people(pairs: Sequence[str]) -> dict[str, str]:
+    found = {}
+    for pair in pairs:
+        theirs, equals, ours = pair.partition("=")
+        if not theirs or not equals:
+            raise click.UsageError(f"--user takes LOGIN=NAME, not {pair!r}")
+        found[theirs.lower()] = check_label("--user", ours)
+    return found
+
+
+class _Import:
+    def __init__(
+        self,
+        client: ControlClient,
+        source: Source,
+        converter: Converter,
+        progress: ProgressReporter,
+        name: str,
+        path: str,
+    ) -> None:
+        self._client, self._source, self._converter, self._progress = client, source, converter, progress
+        self._name, self.path = name, path
+        self._notes, self._changes = converter.notes, converter.changes
+        self._counts = Counter[str]()
+        self._refs: Mapping[bytes, bytes] = {}
+        self._heads: Mapping[int, str] = {}  # of the pull requests
+        self._commits: set[bytes] = set()  # whose histories are whole here
+
+    def run(self, options: Mapping[str, Any], *, existing: bool) -> None:
+        source, progress = self._source, self._progress
+        with progress:
+            about = source.get()
+            issues, comments = self._lists(about)
+        listed = run_git(
+            "/", "ls-remote", "--symref", "--", source.address, environment=source.git_environment
+        )
+        if listed is None:
+            raise Failure(f"git could not fetch {source.address}", advice="repeat the command; it continues")
+        theirs = remotes.read_listing(listed)
+        self._refs = theirs.refs
+        self._heads = {int(number): commit.decode() for commit, number in _PULL_HEAD.findall(listed)}
+        stamps = self._begin(about, options, theirs.head, max(issues, default=0), existing=existing)
+        click.echo("fetching the history", err=True)
+        ids = sorted({*map(bytes.decode, theirs.refs.values()), *self._heads.values()})
+        if ids and not self._fetch(ids, quiet=False):
+            raise Failure(
+                f"git could not fetch {source.address}",
+                advice="if the forge refused an object, the reason is in the log that `aspen status` names",
+            )
+        with progress:
+            # Moving a branch marks its patches as merged by the caller, so their own state comes first.
+            self._import_refs(only_new=True)
+            for done, (number, issue) in enumerate(sorted(issues.items())):
+                progress.say("importing issues and pull requests", done, len(issues), f"{done}/{len(issues)}")
+                self._import_item(issue, comments[number], stamps.get(number))
+            self._import_refs(only_new=False)
+        self._notes += copy_objects(self.path, source.address, source.git_environment)
+        self._notes += self._left_behind(listed, chain(issues.values(), *comments.values()))
+
+    def report(self) -> Iterator[str]:
+        """Yields the lines that say what was done and what was not, also after a failure."""
+        if counts := ", ".join(f"{what} ({count})" for what, count in self._counts.items() if count):
+            yield f"imported: {counts}"
+        yield from (f"note: {text}" for text in self._changes)
+        yield from (f"not imported: {text}" for text in dict.fromkeys(self._notes))
+
+    def _call(self, method: str, **params: Any) -> ControlResponse:
+        answer = self._client.call(f"forge.import_{method}", name=self._name, **params)
+        self._notes += answer.result["notes"]
+        return answer
+
+    # --- the repository ---
+
+    def _lists(self, about: Json) -> tuple[dict[int, Json], defaultdict[int, list[Json]]]:
+        """Returns the issues and pull requests, and their comments, by number."""
+        issues: dict[int, Json] = {}
+        comments = defaultdict[int, list[Json]](list)
+        try:
+            for issue, total in self._source.listing("/issues", state="all"):
+                issues[issue["number"]] = issue
+                self._progress.say("listing issues and pull requests", len(issues), total)
+        except Refused:
+            if about["has_pull_requests"] or (about["has_issues"] and not about.get("external_tracker")):
+                raise
+        for done, (comment, total) in enumerate(self._source.listing("/issues/comments") if issues else ()):
+            address = comment.get("issue_url") or comment["pull_request_url"]
+            comments[int(address.rpartition("/")[2])].append(comment)
+            self._progress.say("listing comments", done, total)
+        return issues, comments
+
+    def _begin(
+        self, about: Json, options: Mapping[str, Any], head: bytes | None, last_number: int, *, existing: bool
+    ) -> dict[int, bytes]:
+        """Creates the repository if it is missing. Returns the stamps of the items that it has imported."""
+        defaults: dict[str, Any] = {"description": line(about.get("description"), DESCRIPTION_CHARS_MAX)}
+        if head is not None:
+            defaults["branch"] = head.removeprefix(HEADS).decode(errors="replace")
+        is_hidden = about["private"] or about["owner"].get("visibility", "public") != "public"
+        if is_hidden:
+            defaults["readers"] = []
+        try:
+            self._client.call("forge.create", name=self._name, **defaults | dict(options))
+            is_new = True
+        except errors.AlreadyExists as error:
+            is_new = False
+            try:
+                self._client.call("forge.show", name=self._name)
+            except errors.NotFound:  # a folder has the name
+                raise error from None
+        try:
+            pages = self._call(
+                "begin",
+                identity=f"{about['id']} {time_ns(about['created_at'])}",  # both outlast a rename
+                address=self._source.address,
+                last_number=last_number,
+                adopt=is_new or existing,
+            ).items
+        except (errors.UpgradeNeeded, errors.InvalidArgument):
+            if is_new:
+                self._client.call("forge.delete", name=self._name)
+            raise
+        if is_new and is_hidden and "readers" not in options:
+            self._changes["the source is not public, so only writers may read here: see --reader"] = None
+        if options and not is_new:
+            self._changes["the repository keeps its settings; `aspen forge set` changes them"] = None
+        return {number: stamp for page in pages for number, stamp in page}
+
+    def _git(self, *arguments: str, ids: Sequence[str] = (), quiet: bool = True) -> bytes | None:
+        stdin, environment = "".join(f"{one}\n" for one in ids).encode(), self._source.git_environment
+        return run_git(
+            self.path, "--git-dir=.", *arguments, stdin=stdin, environment=environment, quiet=quiet
+        )
+
+    def _fetch(self, ids: Sequence[str], *, quiet: bool) -> bool:
+        """Fetches objects by id, which changes no ref. Returns whether their histories are whole then."""
+        options = [
+            "--quiet",
+            "--no-write-fetch-head",
+            "--no-tags",
+            *["--progress"] * (os.isatty(2) and not quiet),
+        ]
+        if self._git("fetch", *options, "--stdin", "--", self._source.address, ids=ids, quiet=quiet) is None:
+            return False
+        # It fails for a history that is cut off, of which `git fetch` only warns.
+        listed = self._git(
+            "rev-list", "--stdin", *["--not", "--branches"] * bool(self._commits), ids=ids, quiet=quiet
+        )
+        self._commits.update((listed or b"").split())
+        return listed is not None
+
+    def _import_refs(self, *, only_new: bool) -> None:
+        refs = list(self._refs.items())
+        for start in range(0, len(refs), _BATCH):
+            if only_new:
+                self._progress.say("importing refs", start, len(refs))
+            answer = self._call("refs", refs=refs[start : start + _BATCH], only_new=only_new)
+            self._counts["refs"] += answer.result["changed"]
+
+    def _left_behind(self, listed: bytes, texts: Iterable[Json]) -> Iterator[str]:
+        for pattern, count in sorted(remotes.count_other_refs(listed).items()):
+            if pattern != b"refs/pull/*":
+                yield f"the refs {escape_bytes(pattern)} ({count})"
+        if attached := sum(len(one.get("assets") or ()) for one in texts):
+            yield f"attachments ({attached}); keep the source until you have saved them"
+        for what, (path, advice) in _COUNTED.items():
+            if count := self._source.count(path, state="all"):
+                yield f"{what} ({count}){advice}"
+        yield _NEVER
+
+    # --- items ---
+
+    def _import_item(self, issue: Json, comments: Sequence[Json], former_stamp: bytes | None) -> None:
+        number, known_notes, pull = issue["number"], len(self._notes), None
+        item, entries = self._converter.item(issue)
+        entries += self._converter.comments(number, comments)
+        stamp = sha256(msgpack.packb((item, entries, issue["state"], self._heads.get(number)))).digest()[:16]
+        # Gitea's lists do not show that a thread was resolved or edited.
+        if stamp == former_stamp and not (issue.get("pull_request") and issue["state"] == "open"):
+            self._counts["unchanged"] += 1
+            return
+        if issue.get("pull_request"):
+            pull = self._source.get(f"/pulls/{number}")
+            item, reviews = self._patch(item, pull)
+            entries += reviews
+        entries.append(self._state(issue, pull))
+        entries.sort(key=lambda entry: entry.created_ns)
+        stored = self._call("item", item=item).result
+        changed = stored["changed"]
+        for start in range(0, len(entries), _BATCH):
+            changed += self._call("entries", number=number, entries=entries[start : start + _BATCH]).result[
+                "changed"
+            ]
+        if stored["number"] != number:
+            self._changes[f"#{number} has the number {stored['number']} here, where its own was taken"] = None
+        if len(self._notes) == known_notes:  # or the next import reports them again
+            self._call("finish", number=number, stamp=stamp)
+        new = "new patches" if item.versions else "new issues"
+        self._counts[new if stored["is_new"] else "updated" if changed else "unchanged"] += 1
+
+    def _state(self, issue: Json, pull: Json | None) -> SourceEntry:
+        if issue["state"] == "open":
+            return SourceEntry("state", "", time_ns(issue["updated_at"]), state=items.OPEN)
+        ended = issue.get("closed_at") or issue["updated_at"]
+        merge = pull if pull and pull["merged"] else {}
+        if (user := merge.get("merged_by")) is None:  # only the timeline says who has closed it
+            timeline = self._source.listing(f"/issues/{issue['number']}/timeline", since=ended)
+            user = next(
+                (one.get("user") for one, _ in timeline if one["type"] in ("close", "merge_pull")), None
+            )
+        state, commit = items.MERGED if merge else items.CLOSED, commit_id(merge.get("merge_commit_sha"))
+        return SourceEntry("state", self._converter.person(user), time_ns(ended), state=state, commit=commit)
+
+    def _patch(self, item: SourceItem, pull: Json) -> tuple[SourceItem, list[SourceEntry]]:
+        """Returns a pull request with the versions that were reviewed and its head, and its reviews."""
+        number, source, converter = item.number, self._source, self._converter
+        reviews = [
+            review
+            for review, _ in source.listing(f"/pulls/{number}/reviews")
+            if review["state"] not in ("PENDING", "REQUEST_REVIEW")  # a draft is private
+        ]
+        head = self._heads.get(number) or self._present(commit_id(pull["head"].get("sha")))
+        bases = (commit_id(pull.get("merge_base")), commit_id(pull["base"].get("sha")), head)
+        base = next(filter(None, map(self._present, bases))) if head else ""
+        if head:
+            versions: dict[str, int] = {}
+            for review in reviews:
+                versions.setdefault(commit_id(review.get("commit_id")), time_ns(review["submitted_at"]))
+            head_ns = versions.pop(head, item.updated_ns)
+            earlier = [one for one in list(versions.items())[1 - VERSIONS_MAX :] if self._present(one[0])]
+            (first, _), *later = [*earlier, (head, head_ns)]
+            branch = pull["head"].get("ref") or ""
+            follows = pull["state"] == "open" and pull["head"].get("repo_id") == pull["base"].get("repo_id")
+            item = item._replace(
+                branch=pull["base"]["ref"],
+                source_branch=branch if follows and HEADS + branch.encode() in self._refs else "",
+                base=base,
+                versions=[(first, item.created_ns), *later],
+            )
+        else:
+            self._notes.append(f"the commits of #{number}, which the source has lost; it is an issue here")
+        on_lines = [
+            (
+                comment,
+                head and (commit_id(review.get("commit_id")) or commit_id(comment.get("commit_id")) or head),
+            )
+            for review in reviews
+            if review["comments_count"]
+            for comment in source.get(f"/pulls/{number}/reviews/{review['id']}/comments") or ()
+        ]
+
+        def base_of(commit: str) -> str:
+            return (self._git("merge-base", base, commit) or b"").decode().strip() or base
+
+        verdicts = [entry for review in reviews for entry in converter.review(number, review, head)]
+        return item, [*verdicts, *converter.threads(number, on_lines, base_of)]
+
+    def _present(self, commit: str) -> str:
+        """Returns `commit` if the repository has it or can fetch it, and otherwise an empty string.
+
+        No ref of the source leads to a version that a forced push has replaced.
+        """
+        is_present = commit and (commit.encode() in self._commits or self._fetch([commit], quiet=True))
+        return commit if is_present else ""

@@ -1,0 +1,163 @@
+"""Converts Gitea's issues, comments and reviews to the tracker's forms, and fits their text to its limits.
+
+Text that is too long is continued in further comments. Whatever else is changed or dropped gets a note.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+from aspenfs.features.forge.core.tracker import items
+from aspenfs.features.forge.core.tracker.importer import SourceEntry, SourceItem
+from aspenfs.features.forge.core.tracker.issue_store import CONTEXT_CHARS_MAX, CONTEXT_LINES
+from aspenfs.features.forge.core.tracker.items import LineAnchor
+from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX
+from aspenfs.features.forge.core.validation import CONTROLS, LABEL_CHARS_MAX, TEXT_BYTES_MAX, TITLE_CHARS_MAX
+
+Json = Mapping[str, Any]
+_CONTINUED: Final = "*(continued)*\n\n"
+_VERDICTS: Final = {"APPROVED": items.APPROVE, "REQUEST_CHANGES": items.REQUEST_CHANGES}
+_COMMIT: Final = re.compile("[0-9a-f]{40}")
+_TIME_NS_MAX: Final = 2**63 - 1
+
+
+def time_ns(text: str | None) -> int:
+    return max(0, min(int(datetime.fromisoformat(text).timestamp()) * 10**9, _TIME_NS_MAX)) if text else 0
+
+
+def commit_id(text: str | None) -> str:
+    """Returns `text` if it is the id of a commit, which is safe to pass to git; otherwise an empty string."""
+    return text if text and _COMMIT.fullmatch(text) else ""
+
+
+def line(text: str | None, chars_max: int) -> str:
+    """Returns a text as one line. If it is cut, it ends with an ellipsis."""
+    text = CONTROLS.sub(" ", text or "").replace("\ufeff", "").strip()
+    return text if len(text) <= chars_max else text[: chars_max - 1] + "…"
+
+
+def _clean(text: str | None) -> str:
+    return re.sub("[\x00\ud800-\udfff]", "\ufffd", re.sub("\r\n?", "\n", text or ""))
+
+
+def _parts(text: str | None) -> list[str]:
+    """Splits a text into parts within the tracker's limit, after a line where it can."""
+    rest, parts = _clean(text).encode(), []
+    while len(rest) > TEXT_BYTES_MAX:
+        end = rest.rfind(b"\n", TEXT_BYTES_MAX // 2, TEXT_BYTES_MAX) + 1 or TEXT_BYTES_MAX
+        parts.append(rest[:end].decode(errors="ignore"))
+        rest = _CONTINUED.encode() + rest[len(parts[-1].encode()) :]
+    return [*parts, rest.decode()]
+
+
+class Converter:
+    """`people` maps lower-case logins to local names. `notes` lists losses, `changes` differences."""
+
+    def __init__(self, people: Mapping[str, str]) -> None:
+        self._people = people
+        self.notes: list[str] = []
+        self.changes: dict[str, None] = {}
+
+    def person(self, user: Json | None, original: str | None = None) -> str:
+        """Returns the name to record. `original` is a name in the forge from which Gitea has migrated."""
+        login = original or (user or {}).get("login") or "Ghost"
+        if original:
+            return self._people.get(f"{items.MIGRATED}{login}".lower()) or _name(items.MIGRATED + login)
+        return self._people.get(login.lower()) or _name(items.IMPORTED + login)
+
+    def item(self, issue: Json) -> tuple[SourceItem, list[SourceEntry]]:
+        """Returns an issue, or the same fields of a pull request, and the comments that continue its body."""
+        number, whole, body = issue["number"], line(issue["title"], TEXT_BYTES_MAX), issue.get("body") or ""
+        title = line(whole, TITLE_CHARS_MAX) or "(no title)"
+        if len(whole) > TITLE_CHARS_MAX:
+            body = f"{whole}\n\n{body}"
+            self.changes[f"the title of #{number} is cut; its description begins with all of it"] = None
+        labels = {one["name"]: _name(one["name"]) for one in issue.get("labels") or ()}
+        self.changes |= {
+            f"the label {old} is called {new}": None for old, new in labels.items() if old != new
+        }
+        assignees = [self.person(one) for one in issue.get("assignees") or ()]
+        author = self.person(issue.get("user"), issue.get("original_author"))
+        created_ns, updated_ns = time_ns(issue["created_at"]), time_ns(issue["updated_at"])
+        first, *rest = self._split(number, SourceEntry("body", author, created_ns, body))
+        names = self._first(number, "labels", [*labels.values()]), self._first(number, "assignees", assignees)
+        return SourceItem(number, title, first.text, author, created_ns, updated_ns, *names), rest
+
+    def _first(self, number: int, field: str, names: Sequence[str]) -> list[str]:
+        names = sorted({*names})
+        if len(names) > LABELS_MAX:
+            self.notes.append(
+                f"the {field} {', '.join(names[LABELS_MAX:])} of #{number}: it has {LABELS_MAX}"
+            )
+        return names[:LABELS_MAX]
+
+    def _split(self, number: int, entry: SourceEntry) -> Iterator[SourceEntry]:
+        first, *rest = _parts(entry.text)
+        yield entry._replace(text=first)
+        for place, text in enumerate(rest, 2):
+            self.changes[f"a long text of #{number} is continued in the next comment"] = None
+            yield entry._replace(key=f"{entry.key}/{place}", text=text, verdict="", anchor=None)
+
+    def _comment(self, comment: Json) -> SourceEntry:
+        author = self.person(comment.get("user"), comment.get("original_author"))
+        created_ns, updated_ns = time_ns(comment["created_at"]), time_ns(comment.get("updated_at"))
+        edited_ns = updated_ns if updated_ns > created_ns else 0
+        return SourceEntry(
+            f"comment {comment['id']}", author, created_ns, comment.get("body") or "", edited_ns
+        )
+
+    def comments(self, number: int, comments: Sequence[Json]) -> list[SourceEntry]:
+        return [part for one in comments for part in self._split(number, self._comment(one))]
+
+    def review(self, number: int, review: Json, head: str) -> list[SourceEntry]:
+        """Returns the verdict and the text of a review, without its comments on lines."""
+        commit = commit_id(review.get("commit_id")) or head
+        verdict, text = _VERDICTS.get(review["state"], "") if commit else "", review.get("body") or ""
+        author, created_ns = self.person(review.get("user")), time_ns(review["submitted_at"])
+        entry = SourceEntry(
+            f"review {review['id']}", author, created_ns, text, verdict=verdict, commit=commit
+        )
+        return list(self._split(number, entry)) if verdict or text else []
+
+    def threads(
+        self, number: int, comments: Sequence[tuple[Json, str]], base_of: Callable[[str], str]
+    ) -> list[SourceEntry]:
+        """Returns the comments on lines. Each comes with the head that was reviewed, which may be empty.
+
+        Gitea stores no threads: comments belong together if they are on the same line with the same text.
+        """
+        found: list[SourceEntry] = []
+        threads: dict[str, int] = {}
+        for comment, head in sorted(
+            comments, key=lambda pair: (time_ns(pair[0]["created_at"]), pair[0]["id"])
+        ):
+            side = items.NEW if comment.get("position") else items.OLD
+            path, place = _clean(comment["path"]), comment.get("position") or comment.get("original_position")
+            context = _context(comment.get("diff_hunk"), side)
+            # Gitea also counts it as an update when a push makes the comment outdated.
+            entry = self._comment(comment)._replace(edited_ns=0)
+            if not (head and path and place):
+                quote = "".join(f"    {one}\n" for one in context)
+                entry = entry._replace(text=f"On `{path}`, line {place}:\n\n{quote}\n{entry.text}")
+            else:
+                entry = entry._replace(thread=f"thread {side} {place} {path} {context[-1:]}", commit=head)
+                if (first := threads.setdefault(entry.thread, len(found))) == len(found):
+                    commit = head if side == items.NEW else base_of(head)
+                    entry = entry._replace(anchor=LineAnchor(0, side, commit, path.encode(), place, context))
+            found += self._split(number, entry)
+            if entry.thread and comment.get("resolver"):
+                found[first] = found[first]._replace(resolved_by=self.person(comment["resolver"]))
+        return found
+
+
+def _name(text: str) -> str:
+    """Returns the name of a label or person in a form that can be a file's name."""
+    return re.sub(r"^\.", "_", line(text, LABEL_CHARS_MAX).replace("/", ":").replace(",", ";")) or "_"
+
+
+def _context(hunk: str | None, side: str) -> tuple[str, ...]:
+    """Returns the last lines of one side of a hunk, which ends with the line that was commented on."""
+    signs = (" ", "+" if side == items.NEW else "-")
+    lines = [one[1 : CONTEXT_CHARS_MAX + 1] for one in _clean(hunk).split("\n") if one.startswith(signs)]
+    return tuple(lines[-CONTEXT_LINES:])

@@ -1,0 +1,492 @@
+"""Stores the refs, issues and patches that `aspen forge import` reads from another forge.
+
+Each write also records the imported value, in the same transaction. A later import compares three values:
+the source's, the recorded one and the local one. It follows the source only where nobody has changed the
+local value, and reports the rest in `notes`. docs/dev/design/forge-import.md has the rows and the reasons.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, check_ref, printable_ref
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.update import change_refs
+from aspenfs.features.forge.core.remotes import NAMESPACES
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker import items
+from aspenfs.features.forge.core.tracker.issue_store import (
+    COMMENT_ID_BYTES,
+    COMMENTS_BYTES_MAX,
+    COMMENTS_MAX,
+    NUMBER_MAX,
+    IssueStore,
+    unpack,
+)
+from aspenfs.features.forge.core.tracker.items import (
+    MERGED,
+    OPEN,
+    ItemComment,
+    ItemEvent,
+    LineAnchor,
+    PatchRevision,
+    ReviewThread,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.tracker.patch_push import REVISIONS_MAX
+from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
+from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
+from aspenfs.kv import levels
+from aspenfs.kv import types as kv
+from aspenfs.limits import MIB
+
+VERSIONS_MAX: Final = 20  # of a patch, in one import: each takes a ref and a compare of one transaction
+_SOURCE, _REF, _ITEM, _ENTRY = b"s", b"r", b"i", b"e"  # what follows the repository's id in a key
+_PAGE_ROWS: Final = 100
+
+
+class SourceItem(NamedTuple):
+    """An issue or pull request. `versions` are (commit, time_ns), the head last; an issue has none.
+
+    `source_branch` is the branch of the same repository that the patch is to follow, or empty.
+    """
+
+    number: int
+    title: str
+    body: str
+    author: str
+    created_ns: int
+    updated_ns: int
+    labels: Sequence[str]
+    assignees: Sequence[str]
+    branch: str = ""
+    source_branch: str = ""
+    base: str = ""
+    versions: Sequence[tuple[str, int]] = ()
+
+
+class SourceEntry(NamedTuple):
+    """A comment, a verdict or the state of an item. `key` names it within the item, in every import.
+
+    `commit` is the reviewed or the merged one. A comment on a line has the key of its `thread`, and the first
+    one of a thread also its `anchor`, whose revision is left 0.
+    """
+
+    key: str
+    author: str
+    created_ns: int
+    text: str = ""
+    edited_ns: int = 0
+    verdict: str = ""
+    state: str = ""
+    commit: str = ""
+    thread: str = ""
+    anchor: LineAnchor | None = None
+    resolved_by: str = ""
+
+
+class _Recorded(NamedTuple):
+    """The local number of an item, and its fields as they were last imported. `body` is a digest."""
+
+    number: int
+    title: str
+    body: bytes
+    labels: tuple[str, ...]
+    assignees: tuple[str, ...]
+    branch: str
+    head: str
+    state: str = OPEN
+    stamp: bytes = b""
+
+
+class Importer(IssueStore):
+    """One request of an import. Each method raises NotPermitted unless `who` is an admin."""
+
+    def __init__(self, repository: Repository, who: Principal, now_ns: int) -> None:
+        super().__init__(repository)
+        self._who, self._now_ns, self._start = who, now_ns, rows.IMPORT + repository.id
+        self.notes: list[str] = []
+        self.changed = 0  # refs, items or entries
+
+    async def _commit(self, build: Callable[[TxnBuilder], Awaitable[None]]) -> None:
+        retry, known = retry_of("the repository"), len(self.notes)
+        while retry.attempt():
+            del self.notes[known:]
+            self.repository.settings.check_exists()
+            self.repository.settings.check_admin(self._who, "import into it")
+            plan = TxnBuilder([self.repository.same_settings()])
+            await build(plan)
+            if not plan.operations or (await self.store.txn(plan.compares, plan.operations)).succeeded:
+                break
+        await self.repository.chunks.yield_to_loop()
+        self.changed += bool(plan.operations)
+
+    def _read(self, plan: TxnBuilder, key: bytes) -> Any:
+        """Returns the value of one of the import's rows, or None, and adds a compare that it stays so."""
+        record = self.store.get(self._start + key)
+        plan.compares.append(unchanged(self.store, self._start + key))
+        return record and unpack(record.value)
+
+    def _record(self, plan: TxnBuilder, key: bytes, value: object) -> None:
+        plan.operations.append(kv.put(self._start + key, msgpack.packb(value)))
+
+    # --- the repository ---
+
+    async def begin(self, identity: str, address: str, last_number: int, *, adopt: bool) -> None:
+        """Ties the repository to a source, and keeps the numbers up to `last_number` from new local items.
+
+        Raises AlreadyExists if it has another source, or none unless `adopt`, and UpgradeNeeded below
+        `levels.FORGE_IMPORTS`.
+        """
+
+        async def build(plan: TxnBuilder) -> None:
+            name, known = self.repository.settings.name, self._read(plan, _SOURCE)
+            if known is None and not adopt:
+                raise errors.AlreadyExists(f"there is a repository {name} already; --existing adds to it")
+            if known is not None and known[0] != identity:
+                raise errors.AlreadyExists(f"{name} was imported from another repository, at {known[1]}")
+            await self.store.require_level(levels.FORGE_IMPORTS)
+            self._record(plan, _SOURCE, (identity, address))
+            plan.operations.append(kv.merge(rows.COUNTS + self.repository.id, kv.max_(0, last_number)))
+
+        _check_number(last_number or 1)
+        await self._commit(build)
+
+    def stamps(self) -> Iterator[list[tuple[int, bytes]]]:
+        """Yields pages of the source's numbers, each with the stamp that `finish` has stored."""
+        start, end = self._start + _ITEM, kv.prefix_end(self._start + _ITEM)
+        while page := self.store.range(start, end, limit=_PAGE_ROWS):
+            yield [(int.from_bytes(key[-4:]), _Recorded(*unpack(row.value)).stamp) for key, row in page]
+            start = page[-1][0] + b"\0"
+
+    async def import_ref(self, name: bytes, value: bytes, *, only_new: bool) -> None:
+        """Creates or moves a ref, under the repository's rules. It loses no commit that was pushed here."""
+
+        async def build(plan: TxnBuilder) -> None:
+            recorded, local = self._read(plan, _REF + name), self.repository.refs.get(name)
+            if recorded == value or (only_new and (recorded or local)):
+                return
+            try:
+                if local != value:
+                    if local != recorded and not await self._is_fast_forward(name, local, value):
+                        raise errors.NotPermitted("it was changed here")
+                    await change_refs(
+                        self.repository, [RefChange(name, local, value)], self._who, self._now_ns
+                    )
+            except (errors.NotPermitted, errors.InvalidArgument, errors.AlreadyExists, errors.Stale) as error:
+                self.notes.append(f"{printable_ref(name)} at {printable_ref(value[:12])}: {error}")
+            else:
+                self._record(plan, _REF + name, value)
+
+        if not check_ref(name).startswith(NAMESPACES) or not OBJECT_ID.fullmatch(value):
+            raise errors.InvalidArgument(f"{printable_ref(name)} is no branch, tag or note with an id")
+        await self._commit(build)
+
+    async def _is_fast_forward(self, name: bytes, local: bytes | None, value: bytes) -> bool:
+        if local is None or local.startswith(SYMBOLIC) or not name.startswith(HEADS):
+            return False
+        return await is_ancestor(self.repository, local, value)
+
+    # --- items ---
+
+    async def import_item(self, source: SourceItem) -> tuple[int, bool]:
+        """Creates an item as an open one, or updates its fields. Returns its number, and whether it is new.
+
+        A new item gets another number only if its own is taken.
+        """
+        source, key = _checked_item(source), _ITEM + source.number.to_bytes(4)
+        number, is_new = source.number, False
+
+        async def build(plan: TxnBuilder) -> None:
+            nonlocal number, is_new
+            held = [await self._hold(commit) for commit, _ in source.versions]
+            found = self._read(plan, key)
+            if is_new := found is None:
+                if self.store.get(self.key(rows.ITEM, number)) is not None:
+                    number = await self.take_number()
+                self._create(plan, key, source, number)
+            else:
+                number = found[0]
+                self._update(plan, key, source, _Recorded(*found))
+            plan.compares += dict.fromkeys(held)
+
+        await self._commit(build)
+        return number, is_new
+
+    async def _hold(self, commit: str) -> kv.Compare:
+        await check_commit(self.repository, commit.encode())
+        if (held := await self.repository.hold(bytes.fromhex(commit))) is None:
+            raise errors.Stale(f"the commit {commit} was just collected: repeat the import")
+        return held
+
+    def _create(self, plan: TxnBuilder, key: bytes, source: SourceItem, number: int) -> None:
+        labels, assignees = tuple(source.labels), tuple(source.assignees)
+        kind = items.PATCH if source.versions else items.ISSUE
+        item = TrackerItem(
+            number, kind, source.title, source.author, source.created_ns, OPEN, labels, assignees
+        )
+        if source.versions:
+            item = self._revised(plan, item._replace(branch=source.branch), source)
+            following = item._replace(marks=(items.SOURCE_MARK + source.source_branch,))
+            if source.source_branch and self._may_follow(plan, following):
+                item = following
+        self.write(plan, None, item, [ItemEvent("opened", source.author, source.created_ns, {})], source.body)
+        body = _digest(source.body)
+        self._record(
+            plan, key, _Recorded(number, item.title, body, labels, assignees, item.branch, item.head)
+        )
+
+    def _may_follow(self, plan: TxnBuilder, patch: TrackerItem) -> bool:
+        try:
+            if patch.source:
+                self.check_may_follow(plan, patch)
+        except errors.AspenError:
+            return False
+        return True
+
+    def _revised(self, plan: TxnBuilder, patch: TrackerItem, source: SourceItem) -> TrackerItem:
+        """Returns the patch with the source's new versions, and adds the operations for its refs."""
+        revisions, known = list(patch.revisions), {one.commit for one in patch.revisions}
+        for commit, time_ns in source.versions:
+            if commit not in known or commit == source.versions[-1][0]:
+                revisions.append(
+                    PatchRevision(len(revisions) + 1, commit, source.base, patch.author, time_ns)
+                )
+        revised, before = patch._replace(revisions=tuple(revisions)), patch.own_refs
+        changes = [
+            RefChange(name, self.repository.refs.get(name), commit)
+            for name, commit in revised.own_refs.items()
+            if before.get(name) != commit
+        ]
+        plan.operations += [
+            kv.put(rows.REF + self.repository.id + one.name, one.new or b"") for one in changes
+        ]
+        plan.operations += reflog.record(self.repository, changes, self._who, self._now_ns)
+        return revised
+
+    def _update(self, plan: TxnBuilder, key: bytes, source: SourceItem, recorded: _Recorded) -> None:
+        item = former = self.item(recorded.number)
+        events, body, now = [], None, recorded._asdict()
+
+        def follows(field: str, local: object, theirs: object, *, may: bool = True) -> bool:
+            if theirs == now[field]:
+                return False
+            if theirs != local and (local != now[field] or not may):
+                self.notes.append(
+                    f"the new {field} of #{source.number}: {item.kind} {item.number} was changed"
+                )
+                return False
+            now[field] = theirs
+            return theirs != local
+
+        def event(action: str, **details: str) -> None:
+            events.append(ItemEvent(action, self._who.name, source.updated_ns, details))
+
+        if follows("title", item.title, source.title):
+            item = item._replace(title=source.title)
+            event("retitled", old=former.title, new=item.title)
+        if follows("body", _digest(self.body(item.number)), _digest(source.body)):
+            body = source.body
+            event("edited")
+        for field, action in (("labels", "labeled"), ("assignees", "assigned")):
+            local, old, new = {*getattr(item, field)}, {*now[field]}, {*getattr(source, field)}
+            added, removed = sorted(new - old - local), sorted((old - new) & local)
+            names: Any = tuple(sorted(local.union(added).difference(removed)))
+            if len(names) > LABELS_MAX:
+                self.notes.append(f"the new {field} of #{source.number}: it would have over {LABELS_MAX}")
+                continue
+            now[field] = getattr(source, field)
+            if added or removed:
+                item = item._replace(**{field: names})
+                event(action, added=", ".join(added), removed=", ".join(removed))
+        if item.revisions and source.versions:
+            # Approvals were given for the branch that the patch has.
+            if follows("branch", item.branch, source.branch, may=item.state != MERGED and not item.reviews):
+                item = item._replace(branch=source.branch)
+                event("edited")
+            may = item.state != MERGED and len(item.revisions) + len(source.versions) <= REVISIONS_MAX
+            if follows("head", item.head, source.versions[-1][0], may=may):
+                item = self._revised(plan, item, source)
+                details = {"revision": str(len(item.revisions)), "commit": item.head}
+                events.append(ItemEvent("revised", item.author, source.updated_ns, details))
+        if events:
+            self.write(plan, former, item, events, body)
+        if now != recorded._asdict():
+            self._record(plan, key, _Recorded(**now)._replace(stamp=b""))
+
+    async def finish(self, source_number: int, stamp: bytes) -> None:
+        """Stores a digest of an item's source. The next import skips the item if that is the same."""
+
+        async def build(plan: TxnBuilder) -> None:
+            key, recorded = self._recorded(plan, source_number)
+            if recorded.stamp != stamp:
+                self._record(plan, key, recorded._replace(stamp=stamp))
+
+        await self._commit(build)
+
+    def _recorded(self, plan: TxnBuilder, source_number: int) -> tuple[bytes, _Recorded]:
+        key = _ITEM + _check_number(source_number).to_bytes(4)
+        if (found := self._read(plan, key)) is None:
+            raise errors.NotFound(f"#{source_number} has not been imported")
+        return key, _Recorded(*found)
+
+    # --- comments, verdicts, threads and states ---
+
+    async def import_entry(self, source_number: int, entry: SourceEntry) -> None:
+        """Adds an entry to the end of an item's timeline, or updates it.
+
+        A verdict is only history: it is an event, and never one of the patch's `reviews`.
+        """
+        entry = _checked_entry(entry)
+
+        async def build(plan: TxnBuilder) -> None:
+            key, recorded = self._recorded(plan, source_number)
+            item = self.item(recorded.number)
+            if not entry.state:
+                self._comment_on(plan, item, source_number, entry)
+            elif entry.state != recorded.state:
+                if self._end(plan, item, recorded, entry):
+                    self._record(plan, key, recorded._replace(state=entry.state))
+                else:
+                    self.notes.append(
+                        f"that #{source_number} is {entry.state}: patch {item.number} was changed"
+                    )
+
+        try:
+            await self._commit(build)
+        except errors.TooLarge:
+            limit = f"{COMMENTS_MAX} comments or {COMMENTS_BYTES_MAX // MIB} MiB"
+            self.notes.append(
+                f"the comments of #{source_number} beyond the limit of {limit}; keep the source"
+            )
+
+    def _end(self, plan: TxnBuilder, item: TrackerItem, recorded: _Recorded, entry: SourceEntry) -> bool:
+        """Closes, merges or reopens an item. Returns False if a local change forbids that."""
+        state = items.CLOSED if (item.kind, entry.state) == (items.ISSUE, MERGED) else entry.state
+        if state == item.state:
+            return True
+        if item.state == MERGED or item.head != recorded.head:
+            return False
+        if state == OPEN and item.revisions:
+            if not all(map(self.repository.refs.get, item.own_refs)) or not self._may_follow(plan, item):
+                return False
+            plan.compares.append(unchanged(self.store, rows.CHANGES + self.repository.id))
+        merged_as = (entry.commit or item.head) if state == MERGED else ""
+        action, details = "reopened" if state == OPEN else state, {"commit": merged_as} if merged_as else {}
+        event = ItemEvent(action, entry.author or self._who.name, entry.created_ns, details)
+        self.write(plan, item, item._replace(state=state, merged_as=merged_as), [event])
+        return True
+
+    def _comment_on(
+        self, plan: TxnBuilder, item: TrackerItem, source_number: int, entry: SourceEntry
+    ) -> None:
+        identity, text = _digest(entry.key)[:COMMENT_ID_BYTES], _digest(entry.text)
+        key, comment_key = (
+            _entry_key(source_number, entry.key),
+            self.key(rows.COMMENT, item.number) + identity,
+        )
+        recorded, thread = self._read(plan, key), self._thread_of(plan, item, source_number, entry)
+        if recorded == text:
+            return
+        if recorded is None and entry.verdict:
+            details = {"verdict": entry.verdict, "commit": entry.commit}
+            self.write(plan, item, item, [ItemEvent("reviewed", entry.author, entry.created_ns, details)])
+        if self.store.get(comment_key) is not None:
+            local = self._comment(comment_key, self.comment_keys(item.number).index(comment_key) + 1)[1]
+            if _digest(local.text) not in (recorded, text):
+                self.notes.append(f"an edit in #{source_number}: comment {local.number} was changed")
+                return
+            plan.compares.append(unchanged(self.store, comment_key))
+            edited = local._replace(text=entry.text, edited_ns=entry.edited_ns or self._now_ns)
+            self.write_comment(plan, item.number, comment_key, edited)
+        elif entry.text or thread:
+            commit = entry.commit if entry.verdict else ""
+            comment = ItemComment(
+                0, entry.author, entry.text, entry.created_ns, entry.edited_ns, entry.verdict, commit, thread
+            )
+            self.write_comment(plan, item.number, comment_key, comment)
+        self._record(plan, key, text)
+
+    def _thread_of(self, plan: TxnBuilder, item: TrackerItem, source_number: int, entry: SourceEntry) -> int:
+        """Returns the number of the entry's thread, or 0. Its first comment opens and resolves it."""
+        if not entry.thread or not item.revisions:
+            return 0
+        key = _entry_key(source_number, entry.thread)
+        number, resolved_by = self._read(plan, key) or (0, "")
+        if entry.anchor is None or (number and bool(resolved_by) == bool(entry.resolved_by)):
+            return int(number)
+        if number:
+            thread, action = self.thread(item.number, number), "resolved" if entry.resolved_by else "reopened"
+            author = entry.resolved_by or self._who.name
+            event = ItemEvent(f"thread-{action}", author, self._now_ns, {"thread": str(number)})
+        else:
+            start = self.key(rows.THREAD, item.number)
+            last = self.store.range(start, kv.prefix_end(start), limit=1, keys_only=True, reverse=True)
+            number = 1 + (int.from_bytes(last[0][0][-4:]) if last else 0)
+            revision = max((one.number for one in item.revisions if one.commit == entry.commit), default=0)
+            anchor = entry.anchor._replace(revision=revision)
+            thread = ReviewThread(number, anchor, entry.author, entry.created_ns)
+            place = {"path": printable_ref(anchor.path), "side": anchor.side, "line": str(anchor.line)}
+            event = ItemEvent(
+                "thread-opened", entry.author, entry.created_ns, {"thread": str(number)} | place
+            )
+        self.write(plan, item, item, [event])
+        self.write_thread(plan, item.number, thread._replace(resolved_by=entry.resolved_by))
+        self._record(plan, key, (number, entry.resolved_by))
+        return int(number)
+
+
+def _digest(text: str) -> bytes:
+    return sha256(text.encode()).digest()[:16]
+
+
+def _entry_key(source_number: int, key: str) -> bytes:
+    return _ENTRY + source_number.to_bytes(4) + _digest(key)
+
+
+def _check_number(number: int) -> int:
+    if not 0 < number < NUMBER_MAX // 2:  # leaves numbers for new items
+        raise errors.InvalidArgument(f"{number} cannot be the number of an issue or patch")
+    return number
+
+
+def _check_commits(*commits: str) -> None:
+    for commit in commits:
+        if not OBJECT_ID.fullmatch(commit.encode()):
+            raise errors.InvalidArgument(f"{commit!r:.60} is not the id of a commit")
+
+
+def _checked_item(source: SourceItem) -> SourceItem:
+    if len(source.versions) > VERSIONS_MAX or max(len(source.labels), len(source.assignees)) > LABELS_MAX:
+        raise errors.TooLarge(f"#{source.number} has too many versions, labels or assignees")
+    if source.versions:
+        _check_commits(source.base, *(commit for commit, _ in source.versions))
+        check_ref(HEADS + source.branch.encode())
+    return source._replace(
+        number=_check_number(source.number),
+        title=check_line("title", source.title),
+        body=check_text("body", source.body),
+        author=check_line("author", source.author),
+        labels=tuple(sorted({check_label("label", one) for one in source.labels})),
+        assignees=tuple(sorted({check_label("assignee", one) for one in source.assignees})),
+    )
+
+
+def _checked_entry(entry: SourceEntry) -> SourceEntry:
+    check_choice("verdict", entry.verdict, ("", items.APPROVE, items.REQUEST_CHANGES))
+    check_choice("state", entry.state, ("", *items.STATES))
+    _check_commits(*[entry.commit] * bool(entry.commit or entry.verdict))
+    anchor = None if entry.anchor is None else LineAnchor(*entry.anchor)
+    if anchor is not None:
+        check_choice("side", anchor.side, items.SIDES)
+        _check_commits(anchor.commit)
+    author = check_line("author", entry.author, empty=entry.state == OPEN)
+    return entry._replace(author=author, text=check_text("comment", entry.text), anchor=anchor)

@@ -1,0 +1,60 @@
+"""The client of Gitea's API: paging, rate limits, and where the token comes from and goes to."""
+
+import click
+import pytest
+
+from aspenfs.console.output import Failure
+from aspenfs.features.forge.cli.gitea_import.source import Source
+from tests.features.forge.gitea_answers import TOKEN, FakeGitea
+from tests.features.forge.gits import PLAIN
+
+
+@pytest.fixture
+def gitea(tmp_path, monkeypatch):
+    for name, value in {**PLAIN, "GITEA_TOKEN": TOKEN}.items():
+        monkeypatch.setenv(name, value)
+    with FakeGitea(tmp_path) as server:
+        yield server
+
+
+def test_a_list_is_read_past_empty_pages_and_repeated_entries(gitea):
+    gitea.answers["/list"] = [{"id": 1}, {"id": 2}, None, None, {"id": 2}, {"id": 3}, {"id": 4}]
+    assert [one["id"] for one, _ in Source(gitea.url, None, print).listing("/list")] == [1, 2, 3, 4]
+
+
+def test_it_waits_as_long_as_retry_after_says(gitea, monkeypatch):
+    slept, said = [], []
+    monkeypatch.setattr("time.sleep", slept.append)
+    past, source = "Wed, 21 Oct 2015 07:28:00 GMT", Source(gitea.url, None, said.append)
+    gitea.faults[""] = [(429, {"Retry-After": 77}), (503, {"Retry-After": past}), (502, {}), (429, {})]
+    assert source.get()["id"] == 7
+    assert slept == [77, 0, 4, 8]
+    assert said[0] == "waiting 77 s for the source: its rate limit is reached"
+    for faults in ([(429, {"Retry-After": 86_400})], [(502, {})] * 4):
+        gitea.faults[""] = faults
+        with pytest.raises(Failure, match=r"rate limit|502"):
+            source.get()
+
+
+def test_the_token_follows_no_redirect_and_is_never_printed(gitea, tmp_path):
+    with FakeGitea(tmp_path) as other:
+        gitea.faults[""] = [(301, {"Location": other.url})]
+        with pytest.raises(Failure, match="elsewhere"):
+            Source(gitea.url, None, print).get()
+        assert other.asked == []
+    (tmp_path / "token").write_text("mistyped\n")
+    with pytest.raises(Failure, match=r"does not exist \[sha: …\]"):
+        Source(gitea.url, str(tmp_path / "token"), print).get()
+    with pytest.raises(click.UsageError, match="not in the address"):
+        Source(gitea.url.replace("//", f"//ann:{TOKEN}@"), None, print)
+
+
+def test_gits_credentials_are_used_only_for_their_host(gitea, tmp_path, monkeypatch):
+    monkeypatch.delenv("GITEA_TOKEN")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "config"))
+    (tmp_path / "config").write_text(f"[credential]\nhelper = store --file {tmp_path}/stored\n")
+    (tmp_path / "stored").write_text(f"https://ann:{TOKEN}@example.org\n")
+    with pytest.raises(Failure, match="404"):
+        Source(gitea.url, None, print).get()
+    (tmp_path / "stored").write_text(f"http://ann:{TOKEN}@127.0.0.1:{gitea.server_port}\n")
+    assert Source(gitea.url, None, print).get()["id"] == 7
