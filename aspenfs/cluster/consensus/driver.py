@@ -111,6 +111,7 @@ class Consensus:
         self.replica: Replica
         self._waiting: trio.lowlevel.Task | None = None
         self._awake = False
+        self._next_request_s = 0.0  # for `request_commits`
         # Observers. Those of `unreadable` may be called in the middle of applying an entry.
         self.unreadable: Final[list[Callable[[errors.Corrupt], object]]] = []
         self.state_wanted: Final[list[Callable[[StatePosition, int], object]]] = []
@@ -277,6 +278,13 @@ class Consensus:
             raise index.with_traceback(None)
         assert isinstance(index, int)
         return index
+
+    def request_commits(self) -> None:
+        """Makes a busy leader send its next commits to this node at once, as it does for a reader."""
+        if self.replica.raft.leadership is None and trio.current_time() >= self._next_request_s:
+            self._next_request_s = trio.current_time() + RAFT_DEFER_MS / 2000
+            self.replica.read(lambda index: None)
+            self.wake()
 
     def _new_waiter(self) -> _Waiter:
         if self.run_inline:

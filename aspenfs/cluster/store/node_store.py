@@ -343,6 +343,12 @@ class NodeStore:
             await self.consensus.read_index(inodes)
         return self.engine.revision
 
+    def try_barrier(self) -> bool:
+        """Passes a barrier if that needs no waiting, and returns whether it did."""
+        if is_current := self.is_current():
+            self._replica.keep_lease()
+        return is_current
+
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
         return self.engine.observe(observer, keyspaces)
 

@@ -104,7 +104,13 @@ class KeyService:
         return result["records"] or found.of[0], result
 
     async def put(self, request: Any) -> Any:
-        return (await self.txn(pb.TxnRequest(success=[{"request_put": request}]))).responses[0].response_put
+        if request.prev_kv or request.ignore_value or request.ignore_lease or request.lease < 0:
+            response = await self.txn(pb.TxnRequest(success=[{"request_put": request}]))
+            return response.responses[0].response_put
+        requests.check_key(request)
+        put = {"op": "put", "key": request.key, "value": request.value, "lease": request.lease}
+        result = await self._link.call("etcd.txn", {"then": [put]})
+        return pb.PutResponse(header=self._link.header(result["revision"]))
 
     async def delete_range(self, request: Any) -> Any:
         response = await self.txn(pb.TxnRequest(success=[{"request_delete_range": request}]))

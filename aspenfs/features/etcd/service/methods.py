@@ -4,7 +4,7 @@ They exist only with `-o etcd=`. Their one caller is of the daemon's own release
 None is ordered, because the requests of many clients share a connection.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import trio
@@ -20,13 +20,14 @@ from aspenfs.kv.types import Event, Record
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 
 _STEP_KEYS: Final = 128  # that a range reads before other tasks run
+_FAST_BYTES_MAX: Final = 4_096  # of a value on the fast path, whose answers must be small
 
 
 def etcd_commands(resources: Resources) -> dict[str, Command]:
     methods = _Methods(resources)
     txn = kv_commands(resources.store, resources.clock)["kv.txn"]
     return {
-        "etcd.range": Command(methods.range),
+        "etcd.range": Command(methods.range, fast_path=methods.get_at_once, fast_path_keeps_order=True),
         "etcd.txn": Command(txn.handler, fast_path=txn.fast_path, fast_path_keeps_order=True),
         "etcd.compact": Command(methods.compact, small=True),
         "etcd.watch": Command(methods.watch, lasting=True),
@@ -44,6 +45,11 @@ def _row(key: bytes, record: Record | None) -> list[Any]:
     if record is None:
         return [key[len(KEYS) :]]
     return [key[len(KEYS) :], record.value, None, *record[1:5]]
+
+
+def _one_key(key: bytes, record: Record | None, revision: int) -> dict[str, Any]:
+    records = [] if record is None else [_row(key, record)]
+    return {"revision": revision, "count": len(records), "records": records}
 
 
 def _row_bytes(row: list[Any]) -> int:
@@ -77,9 +83,7 @@ class _Methods:
         newest = store.revision if params["serializable"] else await store.barrier()
         revision, wanted, count = params["revision"] or newest, params["rows"], 0
         if end == start + b"\0":
-            record = store.get(start, revision=revision)
-            records = [] if record is None else [_row(start, record)]
-            return {"revision": newest, "count": len(records), "records": records}
+            return _one_key(start, store.get(start, revision=revision), newest)
         while True:
             await call.wait_room()
             found = store.range(
@@ -93,6 +97,21 @@ class _Methods:
                 return {"revision": newest, "count": count, "records": []}
             start = found[-1][0] + b"\0"
             await trio.lowlevel.checkpoint()
+
+    def get_at_once(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
+        """Answers `range` without a task, if it is for one small key and need not wait."""
+        store = self._store
+        try:
+            start, end = key_range(params)
+            if end != start + b"\0" or not (params["serializable"] or store.try_barrier()):
+                return False
+            record = store.get(start, revision=params["revision"] or store.revision)
+        except errors.AspenError:
+            return False
+        if record is not None and len(record.value) > _FAST_BYTES_MAX:
+            return False
+        done(_one_key(start, record, store.revision))
+        return True
 
     async def compact(self, call: Call) -> int:
         """Discards the history below `revision`. As in etcd, the same revision cannot be compacted twice."""
@@ -182,8 +201,10 @@ class _Events(KeyChanges):
     def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool) -> None:
         super().__init__(store, start, end, reports=True)
         self._previous, self.selection = previous, ("etcd", start, end, previous)
+        self._consensus = store.consensus
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
+        self._consensus.request_commits()  # more events are likely, and the leader might defer them
         pairs = (
             (_row(key, record), _row(key, previous) if self._previous and previous else [])
             for key, record, previous in events
