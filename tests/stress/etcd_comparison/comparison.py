@@ -9,13 +9,13 @@ import json
 import random
 import re
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from http.client import HTTPException, HTTPResponse
 from typing import Any
 
-from tests.stress.etcd_comparison.requests import EDGES, FUTURE, Requests
+from tests.stress.etcd_comparison.requests import CHANGED_TWICE, EDGES, FUTURE, Requests
 from tests.stress.etcd_comparison.servers import Server, encode
 
 UNIMPLEMENTED = 12  # gRPC's code
@@ -73,6 +73,14 @@ class Comparison:
                 self._ask(*request)
             except Diverged:
                 continue
+        for filters in ([], ["NOPUT"], ["NODELETE"]):
+            for operations in CHANGED_TWICE:
+                self._reset()
+                with ExitStack() as stack:
+                    create = {"key": b"a", "range_end": b"\0", "prev_kv": True, "filters": filters}
+                    (watch,) = self._watch({"create_request": create}, stack)
+                    self._ask("kv/txn", {"success": operations})
+                    self._events(*watch)
         self._label = ""
 
     def round(self, generator: random.Random) -> None:
@@ -156,7 +164,28 @@ class Comparison:
         self._ask("kv/put", {"key": create["key"]})
         if create.get("filters") == ["NOPUT"]:
             self._ask("kv/deleterange", {"key": create["key"]})
-        self._compare("events", request, _until(theirs, self._theirs[-1]), _until(ours, self._ours[-1]))
+        expected, found = _until(theirs, self._theirs[-1]), _until(ours, self._ours[-1])
+        if _translated(expected, lambda revision, _: revision) != _translated(found, self._to_theirs):
+            wanted = {*map(_change, expected["events"])}
+            net = [event for event in self._net_events(create.get("prev_kv")) if _change(event) in wanted]
+            if net != expected["events"]:
+                self._note("events: only the net change", "events", request, expected, found)
+                expected["events"] = net
+        self._compare("events", request, expected, found)
+
+    def _net_events(self, with_previous: bool | None) -> Iterator[dict[str, Any]]:
+        """Yields etcd's events of this round, with only the net change of a key in each revision."""
+        create = {"key": b"\0", "range_end": b"\0", "start_revision": self._theirs[0], "prev_kv": True}
+        changes = defaultdict(list)
+        with closing(self._etcd.open("watch", {"create_request": create})) as stream:
+            _next(stream)
+            for event in _until(stream, self._theirs[-1])["events"]:
+                changes[_change(event)[:2]].append(event)
+        for events in changes.values():
+            previous, last = events[0].pop("prev_kv", None), events[-1]
+            last.pop("prev_kv", None)
+            if previous or last.get("type") != "DELETE":
+                yield last | ({"prev_kv": previous} if previous and with_previous else {})
 
     def _compare(self, path: str, request: Any, theirs: Any, ours: Any) -> bool:
         self.sent[path] += 1
@@ -183,6 +212,10 @@ class Comparison:
         kind = self._label + kind
         self.counts[kind] += 1
         self.examples[kind] = min(self.examples.get(kind, example), example, key=len)
+
+
+def _change(event: dict[str, Any]) -> tuple[str, str, str]:
+    return event["kv"]["mod_revision"], event["kv"]["key"], event.get("type", "PUT")
 
 
 def _shortened(value: Any) -> str:

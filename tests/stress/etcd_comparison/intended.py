@@ -13,6 +13,7 @@ INTENDED = {
     "at a limit: kv/put: etcd: done; aspenfs: * request is too large": "a value 1 MiB",
     "at a limit: lease/grant: etcd: done; aspenfs: * too large lease TTL": "the longest TTL is ten years",
     "at a limit: unimplemented: * a negative id of a lease *": "Ids are positive",
+    "*events: only the net change": "the net change of a key in one transaction",
     "*: another fault is reported": "several faults",
 }
 

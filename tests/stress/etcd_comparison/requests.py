@@ -45,6 +45,11 @@ EDGES: Sequence[Request] = (
     ("election/leader", {"name": b"a"}),
 )
 
+# Branches that change a key twice, which etcd allows only with a deletion up to the end. The key b exists.
+_DELETE = {"request_delete_range": {"key": b"b", "range_end": b"\0"}}
+_PUTS = [{"request_put": {"key": key, "value": b"new"}} for key in (b"a", b"b", b"c")]
+CHANGED_TWICE = ([*_PUTS, _DELETE], [_DELETE, *_PUTS])
+
 
 class Requests:
     """Makes requests. `revisions` are those of etcd that they may name, and the caller adds to them."""
