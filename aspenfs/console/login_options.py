@@ -80,6 +80,21 @@ class LoginOptions(NamedTuple):
             return ProofSource("env", self.proof_env)
         if self.proof_command is not None:
             return ProofSource("command", self.proof_command)
-        if sys.stdin.isatty():
-            return ProofSource("text", click.prompt(prompt or _PROOFS[method], hide_input=True, err=True))
-        return ProofSource("text", os.fsdecode(sys.stdin.buffer.read(PROOF_BYTES_MAX + 1)))
+        return _asked(prompt or _PROOFS[method]) if sys.stdin.isatty() else _standard_input()
+
+
+def read_secret(file: str | None, variable: str, prompt: str) -> str:
+    """Returns a password or token of another server: from `file` ('-' is standard input), else from an
+    environment variable, else from a prompt. Raises InvalidArgument.
+    """
+    if file is not None:
+        return (_standard_input() if file == "-" else ProofSource("file", file)).read()
+    return (ProofSource("env", variable) if os.environ.get(variable) else _asked(prompt)).read()
+
+
+def _asked(prompt: str) -> ProofSource:
+    return ProofSource("text", click.prompt(prompt, hide_input=True, err=True))
+
+
+def _standard_input() -> ProofSource:
+    return ProofSource("text", os.fsdecode(sys.stdin.buffer.read(PROOF_BYTES_MAX + 1)))

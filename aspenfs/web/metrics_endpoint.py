@@ -5,7 +5,6 @@ sizes. A scraper on another host needs a proxy that adds TLS. `daemon/status/doc
 and `features/status/tree/tree.py` renders the text.
 """
 
-import ipaddress
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -27,11 +26,7 @@ _READ_BYTES: Final = 4096
 def check(text: str) -> str:
     """Returns the normalized HOST:PORT. Raises InvalidArgument unless HOST is a loopback address."""
     where = addresses.parse(text, listen=True)
-    try:
-        loopback = where.host == "localhost" or ipaddress.ip_address(where.host).is_loopback
-    except ValueError:
-        loopback = False
-    if not loopback:
+    if not where.is_loopback:
         raise InvalidArgument(f"{text!r}: metrics are served on a loopback address, such as 127.0.0.1:9420")
     return str(where)
 

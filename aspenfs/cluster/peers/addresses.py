@@ -14,6 +14,7 @@ import trio
 
 from aspenfs.errors import InvalidArgument, PeerUnreachable
 from aspenfs.host import linux
+from aspenfs.host.loopback import is_loopback
 from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_CONNECT_S, PEER_PORT
 
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
@@ -28,10 +29,7 @@ class PeerAddress(NamedTuple):
     @property
     def is_loopback(self) -> bool:
         """Whether the host is localhost or a loopback address, which other machines cannot use."""
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return self.host == "localhost"
+        return is_loopback(self.host)
 
     def __str__(self) -> str:
         host = self.host or "*"

@@ -4,7 +4,6 @@ It follows no redirection and uses no proxy, so the token reaches only the addre
 """
 
 import http.client
-import ipaddress
 import json
 import ssl
 import time
@@ -16,6 +15,7 @@ from urllib.parse import quote, urlencode, urlsplit
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes
 from aspenfs.features.secrets.cli import saved_logins
 from aspenfs.features.secrets.cli.saved_logins import SavedLogin
+from aspenfs.host.loopback import is_loopback
 
 ENDED: Final = "LoginEnded"  # the name of the failure
 _METHODS: Final = {"read": "GET", "list": "LIST", "update": "POST", "delete": "DELETE"}
@@ -70,7 +70,7 @@ def send(
 def _connection(login: SavedLogin, timeout_s: float) -> http.client.HTTPConnection:
     url = urlsplit(login.address)
     if url.scheme == "http":
-        if not _is_loopback(url.hostname or ""):
+        if not is_loopback(url.hostname or ""):
             raise Failure(f"{login.address}: the network would see the token", advice="use https://")
         return http.client.HTTPConnection(url.netloc, timeout=timeout_s)
     try:
@@ -81,13 +81,6 @@ def _connection(login: SavedLogin, timeout_s: float) -> http.client.HTTPConnecti
         files = ", ".join(dict.fromkeys(filter(None, [login.ca_cert, *login.certificate])))
         raise Failure(f"{files}: cannot be used for TLS: {error.strerror}") from None
     return http.client.HTTPSConnection(url.netloc, timeout=timeout_s, context=context)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _response(login: SavedLogin, answer: http.client.HTTPResponse, content: bytes) -> dict[str, Any]:

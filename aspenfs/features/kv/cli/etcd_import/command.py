@@ -10,13 +10,15 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 import click
 import msgpack
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient, KeyRecord
+from aspenfs.client.keys import If, Op
+from aspenfs.console.login_options import read_secret
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, escape_bytes, failures, print_json
 from aspenfs.console.progress import ProgressReporter
@@ -27,7 +29,6 @@ from aspenfs.text import json_bytes
 
 READS_MAX: Final = 5  # attempts to read all keys before etcd compacts their revision
 BATCH_BYTES: Final = VALUE_BYTES_MAX // 2  # of keys and values in one transaction, unless it has one key only
-PASSWORD_BYTES_MAX: Final = 4_096
 OUTCOMES: Final = ("imported", "replaced", "unchanged", "skipped", "differs", "failed", "only_here")
 
 
@@ -110,13 +111,8 @@ class KeyImport:
 
     def _write(self, batch: list[_Write]) -> None:
         """Writes keys unless they have changed since they were read. If that fails, it tries each alone."""
-        compares: list[dict[str, Any]] = [
-            {"target": "mod", "operator": "=", "key": key, "operand": revision}
-            if revision
-            else {"target": "absent", "key": key}
-            for key, _, revision in batch
-        ]
-        puts = [{"op": "put", "key": key, "value": value} for key, value, _ in batch]
+        compares = [If.mod_revision(key, "=", revision) for key, _, revision in batch]
+        puts = [Op.put(key, value) for key, value, _ in batch]
         try:
             if self._dry_run or self._client.txn(compares, puts).result["succeeded"]:
                 self.counts.update("replaced" if write.mod_revision else "imported" for write in batch)
@@ -178,10 +174,7 @@ def _login(user: str | None, file: str | None) -> tuple[str, str] | None:
         return None
     if ":" in user:
         raise click.UsageError("--user takes a name only: every user of this host can read a command line.")
-    if file is not None:
-        with click.open_file(file, "rb") as source:
-            return user, source.read(PASSWORD_BYTES_MAX).decode("utf-8-sig", "replace").rstrip("\r\n")
-    return user, os.environ.get("ETCDCTL_PASSWORD") or click.prompt("password", hide_input=True, err=True)
+    return user, read_secret(file, "ETCDCTL_PASSWORD", "password")
 
 
 _FILE: Final = click.Path(exists=True, dir_okay=False)

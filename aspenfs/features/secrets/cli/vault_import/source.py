@@ -11,6 +11,7 @@ from urllib.parse import quote, urlencode
 import click
 import urllib3
 
+from aspenfs.console.login_options import read_secret
 from aspenfs.console.output import Failure, escape_bytes
 
 CONNECTIONS_MAX: Final = 8
@@ -110,16 +111,9 @@ def read_token(file: str | None) -> str:
     from a prompt.
     """
     home = Path.home() / ".vault-token"
-    if file is not None:
-        with click.open_file(file, "rb") as source:
-            text = source.read(65_536).decode("utf-8-sig", "replace")
-    elif "VAULT_TOKEN" in os.environ:
-        text = os.environ["VAULT_TOKEN"]
-    elif home.is_file():
-        text = home.read_text("utf-8-sig", "replace")
-    else:
-        text = click.prompt("token", hide_input=True, err=True)
-    token: str = text.strip()
+    if file is None and "VAULT_TOKEN" not in os.environ and home.is_file():
+        file = str(home)
+    token = read_secret(file, "VAULT_TOKEN", "token").strip()
     if not token or not token.isascii() or not token.isprintable() or " " in token:
         raise Failure("what was given is not a token: it is one word", advice="--token-file names a file")
     return token

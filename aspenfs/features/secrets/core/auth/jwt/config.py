@@ -1,6 +1,5 @@
 """The configuration of a JWT mount: where its keys come from, and how it is known to an OIDC provider."""
 
-import ipaddress
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
@@ -13,6 +12,7 @@ from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth.jwt import signatures
 from aspenfs.features.secrets.core.request import JSON
 from aspenfs.features.secrets.core.schema import Fields
+from aspenfs.host.loopback import is_loopback
 
 PAIRS_MAX: Final = 8  # a login may wait for each
 URL_CHARS_MAX: Final = 2000
@@ -132,10 +132,3 @@ def is_safe_url(url: str, *, allows_loopback: bool) -> bool:
     return parts.scheme == "https" or (
         parts.scheme == "http" and allows_loopback and is_loopback(parts.hostname)
     )
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False

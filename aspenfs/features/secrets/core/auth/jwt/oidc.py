@@ -21,11 +21,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from aspenfs import errors, limits
 from aspenfs.features.secrets.core.auth.digests import StoredRandomKey
 from aspenfs.features.secrets.core.auth.jwt import claims
-from aspenfs.features.secrets.core.auth.jwt.config import JwtConfig, is_loopback, is_safe_url
+from aspenfs.features.secrets.core.auth.jwt.config import JwtConfig, is_safe_url
 from aspenfs.features.secrets.core.auth.jwt.issuer import Issuer, Provider, json_of
 from aspenfs.features.secrets.core.auth.jwt.roles import JwtRole, as_list
 from aspenfs.features.secrets.core.auth.method import LoginRefusal, MethodContext
 from aspenfs.features.secrets.core.request import JSON
+from aspenfs.host.loopback import is_loopback
 
 STATE_S: Final = 600  # from `begin` to the callback, as in Vault
 EXCHANGES_MAX: Final = 32  # callbacks of one mount that wait for the provider at once, on one node
