@@ -2,7 +2,8 @@
 
 One client process drives three members of each system, and spreads its clients over the members. Gets are
 linearizable. The column `empty` is our gRPC stack with a handler that does nothing; it shows what the stack
-and this client allow.
+and this client allow. The last rows are what many watches cost our three daemons, beside the same watches on
+the control socket.
 """
 
 import argparse
@@ -11,20 +12,26 @@ import json
 import multiprocessing
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, ExitStack, aclosing, contextmanager
+from functools import partial
+from itertools import cycle
+from multiprocessing.connection import Connection
 
 import grpc
 
 from aspenfs.features.etcd.core.messages import METHODS, pb
+from tests.bench.watch import drain, following, measure, of_key, pids
+from tests.mount.clusters import Cluster
 from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port
+from tests.mount.test_etcd import server_pid
 from tests.stress.etcd_comparison.servers import Server
 from tools.harness.dispatch import CLEANUP
-from tools.harness.figures import interleaved, median, new_samples, report
-from tools.harness.fixtures import new_cluster, start_peer
+from tools.harness.figures import interleaved, median, memory_mib, new_samples, print_table, save
+from tools.harness.fixtures import connect, new_cluster, start_peer
 
-QUICK = "--rounds 1 --seconds 0.3"
+QUICK = "--rounds 1 --seconds 0.3 --watches 30"
 CLIENTS = (1, 16, 128)
 VALUE = bytes(100)
 
@@ -32,6 +39,7 @@ VALUE = bytes(100)
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=3, help="whose median is reported")
     parser.add_argument("--seconds", type=float, default=3, help="for each figure of a round")
+    parser.add_argument("--watches", type=int, default=10_000)
 
 
 class Grpc:
@@ -143,7 +151,80 @@ def run(arguments: argparse.Namespace) -> None:
         node.options = f"etcd={server.address}"
     cluster.start()
     assert wait_for(lambda: all(server.answers() for server in servers), 120)
-    report(arguments, "median", asyncio.run(_measure(systems, arguments.rounds, arguments.seconds)))
+    speeds = asyncio.run(_measure(systems, arguments.rounds, arguments.seconds))
+    print_table("median", speeds)
+    costs = _watch_costs(cluster, systems["aspenfs"], arguments)
+    print_table(f"{arguments.watches:,} watches", costs)
+    save(arguments, speeds | costs)
+
+
+def _watch(addresses: list[str], keys: list[bytes], pipe: Connection) -> None:
+    """Watches each key at one of the members, 100 in a stream. Reports when all are created, and reads on."""
+
+    async def read(stream: grpc.aio.StreamStreamCall) -> None:
+        while True:
+            await stream.read()
+
+    async def create(address: str, some: list[bytes]) -> grpc.aio.StreamStreamCall:
+        channel = grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
+        requests = [pb.WatchRequest(create_request={"key": key}).SerializeToString() for key in some]
+        stream = channel.stream_stream(METHODS["Watch"].path)(iter(requests))
+        for _ in some:
+            await stream.read()
+        return stream
+
+    async def watch() -> None:
+        parts = [keys[first : first + 100] for first in range(0, len(keys), 100)]
+        streams = await asyncio.gather(*map(create, cycle(addresses), parts))
+        pipe.send(None)
+        await asyncio.gather(*map(read, streams))
+
+    asyncio.run(watch())
+
+
+@contextmanager
+def _watching(cluster: Cluster, addresses: list[str] | None, keys: list[str]) -> Iterator[None]:
+    """Has another process read these watches: by gRPC, or without `addresses` on the control socket."""
+    pipe, other_end = multiprocessing.Pipe()
+    with ExitStack() as stack:
+        if addresses:
+            work = partial(_watch, addresses, [key.encode() for key in keys])
+        else:
+            work = partial(drain, stack.enter_context(following(cluster, [*map(of_key, keys)])))
+        reader = multiprocessing.get_context("spawn").Process(target=work, args=[other_end])
+        reader.start()
+        stack.callback(reader.kill)
+        assert not addresses or pipe.poll(300), "the watches were not created"
+        time.sleep(1)
+        yield
+
+
+def _watch_costs(cluster: Cluster, addresses: list[str], arguments: argparse.Namespace) -> dict:
+    """The daemons' CPU time for each put at the leader, and their growth, each with a new daemon."""
+    samples, numbers = new_samples(), range(arguments.watches)
+    cases = {"other keys": [f"other/{number}" for number in numbers], "this key": ["hot" for _ in numbers]}
+    for column, where in {"etcd's API": addresses, "control socket": None}.items():
+        for node in cluster:  # freed memory would be used again
+            node.restart()
+        assert wait_for(lambda: all(Server(int(one.split(":")[1])).answers() for one in addresses), 120)
+        servers = [server_pid(node) for node in cluster]
+        with connect(cluster.wait_leader()) as client:
+            samples["none: daemons' µs a put"][column].append(measure(cluster, client, arguments.seconds)[1])
+            before_mib = memory_mib(*pids(cluster)), memory_mib(*servers)
+            for name, keys in cases.items():
+                with _watching(cluster, where, keys):
+                    if name == "other keys":
+                        samples["other keys: daemons' MiB"][column].append(
+                            memory_mib(*pids(cluster)) - before_mib[0]
+                        )
+                        samples["other keys: servers' MiB"][column].append(
+                            memory_mib(*servers) - before_mib[1]
+                        )
+                    for _ in range(arguments.rounds):
+                        rate, cpu_us = measure(cluster, client, arguments.seconds)
+                        samples[f"{name}: daemons' µs a put"][column].append(cpu_us)
+                        samples[f"{name}: puts a second"][column].append(rate)
+    return samples
 
 
 async def _measure(systems: dict[str, list[str]], rounds: int, seconds: float) -> dict:
