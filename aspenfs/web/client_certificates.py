@@ -2,11 +2,12 @@
 
 The handshake proves only that the client has the key. Whether the certificate is trusted is decided at a
 login. Python's `ssl` cannot do that: it ends the handshake if it does not trust the certificate. So this
-module wraps pyOpenSSL for `trio.SSLStream`. It is imported only while a login by certificate is enabled.
+module wraps pyOpenSSL for `trio.SSLStream` and for asyncio. The daemon imports it only while a login by
+certificate is enabled.
 """
 
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, TypeVar
@@ -21,20 +22,31 @@ from aspenfs.errors import InvalidArgument
 
 T = TypeVar("T")
 _CIPHERS: Final = b"@SECLEVEL=2:ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:DHE+AES:!aNULL:!eNULL:!aDSS:!SHA1:!AESCCM"
-_PROTOCOL: Final = b"http/1.1"
 _READ_BYTES: Final = 1 << 16
 
 
 class RequestingContext:
-    """The part of `ssl.SSLContext` that trio uses."""
+    """The part of `ssl.SSLContext` that trio and asyncio use. It prefers the first of `protocols` (ALPN).
 
-    def __init__(self, chain_pem: bytes, key_pem: bytes) -> None:
+    Without `for_browsers` it names no issuer, so that every client sends the certificate that it has.
+    """
+
+    def __init__(
+        self,
+        chain_pem: bytes,
+        key_pem: bytes,
+        protocols: Sequence[bytes] = (b"http/1.1",),
+        *,
+        for_browsers: bool = True,
+    ) -> None:
         """Raises InvalidArgument if the server's certificates or key cannot be used."""
         self._context = context = SSL.Context(SSL.TLS_SERVER_METHOD)
         context.set_min_proto_version(SSL.TLS1_2_VERSION)
         context.set_cipher_list(_CIPHERS)  # those of Python's `ssl`
         context.set_alpn_select_callback(
-            lambda _, offered: _PROTOCOL if _PROTOCOL in offered else SSL.NO_OVERLAPPING_PROTOCOLS
+            lambda _, offered: next(
+                (one for one in protocols if one in offered), SSL.NO_OVERLAPPING_PROTOCOLS
+            )
         )
         # A resumed session would lack the client's intermediate certificates.
         context.set_options(SSL.OP_NO_TICKET | SSL.OP_NO_RENEGOTIATION | SSL.OP_CIPHER_SERVER_PREFERENCE)
@@ -42,7 +54,8 @@ class RequestingContext:
         context.set_session_id(b"aspenfs")
         context.set_mode(SSL.MODE_RELEASE_BUFFERS)
         context.set_verify(SSL.VERIFY_PEER, lambda *_: True)
-        context.add_client_ca(_absent_authority())
+        if for_browsers:
+            context.add_client_ca(_absent_authority())
         try:
             own, *signers = x509.load_pem_x509_certificates(chain_pem)
             context.use_certificate(own)
@@ -68,7 +81,7 @@ def _absent_authority() -> x509.Certificate:
 
 
 class RequestingSession:
-    """The part of `ssl.SSLObject` that trio uses, with the errors of `ssl`."""
+    """The part of `ssl.SSLObject` that trio and asyncio use, with the errors of `ssl`."""
 
     server_side: Final = True
 
@@ -90,6 +103,11 @@ class RequestingSession:
     def version(self) -> str:
         return self._connection.get_protocol_version_name()
 
+    def cipher(self) -> None:
+        """Returns nothing, like `compression`. asyncio calls both, and only stores their results."""
+
+    compression = cipher
+
     def do_handshake(self) -> None:
         self._call(self._connection.do_handshake)
 
@@ -99,8 +117,9 @@ class RequestingSession:
         except ssl.SSLZeroReturnError:
             return b""
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes) -> int:
         self._call(lambda: self._connection.sendall(data))
+        return len(data)
 
     def unwrap(self) -> None:
         self._call(self._connection.shutdown)

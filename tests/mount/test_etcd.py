@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
+from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.mount_options import parse_mount
 from tests.mount.mounting import Mount, alive, wait_for
 from tests.web.test_certificate import make
@@ -43,8 +44,10 @@ class Etcd:
         self.connect = partial(http.client.HTTPConnection, self.where, timeout=30)
         self.kv, self.command = self.mount.mountpoint / "kv", ["etcdctl", f"--endpoints={self.where}"]
 
-    def ctl(self, *arguments):
-        done = subprocess.run([*self.command, *arguments], capture_output=True, text=True, timeout=60)
+    def ctl(self, *arguments, stdin=""):
+        done = subprocess.run(
+            [*self.command, *arguments], input=stdin, capture_output=True, text=True, timeout=60
+        )
         return done.stdout + done.stderr
 
     @contextmanager
@@ -70,12 +73,12 @@ class Etcd:
         found = self("kv/range", key=f"{prefix}/", range_end=f"{prefix}0", **options)
         return "".join(one["key"][-1] for one in found.get("kvs", ())), found.get("count"), "more" in found
 
-    def server_pid(self):
-        tasks = Path(f"/proc/{self.mount.pid}/task").glob("*/children")
-        children = [pid for task in tasks for pid in task.read_text().split()]
-        return next(
-            int(pid) for pid in children if "etcd.service" in Path(f"/proc/{pid}/cmdline").read_text()
-        )
+
+def server_pid(mount):
+    children = [
+        pid for task in Path(f"/proc/{mount.pid}/task").glob("*/children") for pid in task.read_text().split()
+    ]
+    return next(int(pid) for pid in children if "etcd.service" in Path(f"/proc/{pid}/cmdline").read_text())
 
 
 @pytest.fixture(scope="module")
@@ -241,10 +244,10 @@ def test_an_election_is_observed(etcd):
 
 def test_the_server_is_restarted_and_ends_with_its_daemon(etcd):
     etcd.mount.assert_healthy()
-    os.kill(first := etcd.server_pid(), signal.SIGKILL)
+    os.kill(first := server_pid(etcd.mount), signal.SIGKILL)
     assert wait_for(lambda: not alive(first), 30)
     etcd.put("again")
-    second = etcd.server_pid()
+    second = server_pid(etcd.mount)
     etcd.mount.crash()
     assert not alive(second)
     etcd.put("again")
@@ -282,7 +285,8 @@ def test_with_a_certificate_policies_decide(etcd, tmp_path):
     ann = partial(etcd, headers={"Authorization": token})
     assert "permission denied" in etcd.ctl(f"--user=@token:{token}", "watch", "other")
     assert ann("kv/range", key="app/a", range_end="app/b")["count"] == "1"
-    assert "code" not in ann("kv/put", key="drop/a")
+    assert "code" not in ann("kv/put", key="drop/a", value="x" * 100_000)
+    assert "too large" in etcd("auth/authenticate", name="ann", password="x" * 17_000)["message"]
     assert "key" in ann("lock/lock", name="app/lock")
     for path, request in [
         ("kv/range", {"key": "other"}),
@@ -307,7 +311,40 @@ def test_with_a_certificate_policies_decide(etcd, tmp_path):
         assert json.loads(lines.readline())["error"]["grpc_code"] == 7
 
 
+def test_a_certificate_logs_in_until_it_is_revoked(etcd, tmp_path):
+    with ControlClient(str(etcd.mount.state / "ctl.sock")) as control:
+
+        def secrets(path, operation="update", **data):
+            return control.call("secrets.request", operation=operation, path=path, data=data).result["data"]
+
+        secrets("sys/policies/acl/app", policy=POLICY)
+        root = secrets("pki/root/generate/internal", common_name="ca", key_type="ec")["certificate"]
+        secrets("pki/roles/any", allow_any_name=True, key_type="ec")
+        issued = secrets("pki/issue/any", common_name="web", ttl="1h")
+        (pem := tmp_path / "web.pem").write_text(f"{issued['certificate']}\n{issued['private_key']}\n")
+        web = partial(etcd.ctl, f"--cert={pem}", f"--key={pem}")
+        assert "auth/cert refuses" in web("get", "app/a")
+        secrets("sys/auth/cert", type="cert")
+        secrets("auth/cert/certs/web", certificate=root, token_policies="app")
+        before = secrets("auth/token/accessors", "list")["keys"]
+        assert web("put", "app/a", stdin="x" * 2**20) == "OK\n"  # far more than an anonymous client may send
+        assert "permission denied" in web("get", "other")
+        secrets("auth/cert/certs/web", token_policies="default")
+        assert "permission denied" in web("get", "app/a")
+        secrets("auth/cert/certs/web", token_policies="app")
+
+        etcd.connect.keywords["context"].load_cert_chain(pem)
+        with etcd.post("watch", {"create_request": {"key": "app/a"}}) as watch, watch.getresponse() as lines:
+            assert json.loads(lines.readline())["result"]["created"]
+            assert (
+                len(secrets("auth/token/accessors", "list")["keys"]) == len(before) + 3
+            )  # one for each change
+            secrets("pki/revoke", serial_number=issued["serial_number"])
+            assert "auth/cert refuses" in web("get", "app/a")
+            assert "auth/cert refuses" in json.loads(lines.readline())["error"]["message"]
+
+
 def test_the_server_ends_with_the_mount(etcd):
-    last = etcd.server_pid()
+    last = server_pid(etcd.mount)
     etcd.mount.stop()
     assert not alive(last)

@@ -1,17 +1,18 @@
 """The same random requests and the same stock clients against a real etcd and against `-o etcd=`.
 
 Answers must be equal, apart from the numbers of revisions and the differences that docs/etcd.md lists. It
-needs FUSE, and `etcd` and `etcdctl` on the PATH; the parts `node` and `patroni` need npm and PostgreSQL.
+needs FUSE, and `etcd` and `etcdctl` on the PATH; the parts `node` and `patroni` need npm and PostgreSQL,
+and `hosts` needs network namespaces.
 """
 
 import argparse
 import random
 from collections.abc import Iterator
 
-from tests.stress.etcd_comparison import clients, intended, patroni, servers
+from tests.stress.etcd_comparison import clients, hosts, intended, patroni, servers
 from tests.stress.etcd_comparison.comparison import ROUND_REQUESTS, Comparison
 
-PARTS = ("requests", *clients.NAMES, "patroni")
+PARTS = ("requests", *clients.NAMES, "hosts", "patroni")
 QUICK = "--rounds 3 --parts requests etcdctl"
 
 
@@ -34,7 +35,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _findings(arguments: argparse.Namespace) -> Iterator[str]:
-    if parts := [part for part in arguments.parts if part != "patroni"]:
+    if parts := [part for part in arguments.parts if part not in ("hosts", "patroni")]:
         etcd = servers.etcd()
         other, mount = (servers.etcd(), None) if arguments.two_etcds else servers.aspenfs()
         if mount is None:
@@ -50,8 +51,9 @@ def _findings(arguments: argparse.Namespace) -> Iterator[str]:
                 yield from intended.outdated(comparison.counts)
         if mount and "Traceback" in (log := mount.new_log()):
             yield f"the daemon logged a traceback:\n{log[-5000:]}"
-    if "patroni" in arguments.parts and not arguments.two_etcds:
-        yield from patroni.findings()
+    for name, part in {"hosts": hosts, "patroni": patroni}.items():
+        if name in arguments.parts and not arguments.two_etcds:
+            yield from part.findings()
 
 
 def _compare(etcd: servers.Server, other: servers.Server, seed: int, rounds: int) -> Comparison:

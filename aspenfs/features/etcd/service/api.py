@@ -11,7 +11,8 @@ from aspenfs import errors
 from aspenfs.features.etcd.core import rights
 from aspenfs.features.etcd.core.messages import pb
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, no_leader, translate, unimplemented
-from aspenfs.features.etcd.service.callers import EtcdCaller
+from aspenfs.features.etcd.service.callers import CertificateLogins, EtcdCaller
+from aspenfs.features.etcd.service.clients import EtcdClient
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.features.etcd.service.keys import KeyService
 from aspenfs.features.etcd.service.locks import LockService
@@ -21,6 +22,7 @@ from aspenfs.limits import LEASE_TTL_MS_MAX, MIB
 VERSION: Final = "3.5.0"  # of etcd's API; clients choose paths and features by it
 REQUEST_BYTES_MAX: Final = 2 * MIB  # of a message, as in etcd; the store's own limits are lower
 _TTL_S_MIN: Final = 2  # a shorter lease is granted this long, as by etcd
+_WITHOUT_TOKEN: Final = ("Authenticate", "AuthStatus")
 
 
 class EtcdApi:
@@ -31,6 +33,7 @@ class EtcdApi:
     def __init__(self, link: DaemonLink, url: str) -> None:
         self._link, self._url = link, url
         self.is_checked = url.startswith("https:")
+        self._logins = CertificateLogins(link) if self.is_checked else None
         keys = KeyService(link)
         locks = LockService(link, keys)
         self._handlers: dict[str, Callable[[Any], Any]] = {
@@ -61,18 +64,26 @@ class EtcdApi:
     def is_leaderless(self) -> bool:
         return self._link.lost_leader.is_set()
 
-    def caller(self, token: str, remote: str, *, needs_leader: bool) -> EtcdCaller:
-        return EtcdCaller(self._link, token, remote, is_checked=self.is_checked, needs_leader=needs_leader)
+    def caller(self, client: EtcdClient, token: str, *, needs_leader: bool) -> EtcdCaller:
+        return EtcdCaller(self._link, self._logins, client, token, needs_leader=needs_leader)
+
+    async def admit(self, method: str, caller: EtcdCaller) -> None:
+        """Raises EtcdError if a call is refused whatever its request. Call it before reading that."""
+        if caller.needs_leader and self.is_leaderless:
+            raise no_leader()
+        try:
+            if method not in _WITHOUT_TOKEN:
+                await caller.authenticate()
+        except errors.AspenError as error:
+            raise translate(error) from None
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Returns the response of a method that has one. Raises EtcdError."""
-        if caller.needs_leader and self.is_leaderless:
-            raise no_leader()
         try:
             if method == "Authenticate":
                 token = await caller.log_in(request.name, request.password)
                 return pb.AuthenticateResponse(header=await self._header(), token=token)
-            if method != "AuthStatus":
+            if method not in _WITHOUT_TOKEN:
                 await caller.check(rights.needs(method, request))
             return await self._handlers[method](request)
         except errors.AspenError as error:
@@ -84,8 +95,6 @@ class EtcdApi:
         `request` is an async iterator if the method takes a stream. The stream ends when the caller loses its
         rights, or a leader that it needs.
         """
-        if caller.needs_leader and self.is_leaderless:
-            raise no_leader()
         needs = [] if method == "Watch" else list(rights.needs(method, request))
 
         async def forward() -> None:
@@ -102,7 +111,7 @@ class EtcdApi:
             raise no_leader()
 
         tasks = [asyncio.create_task(forward())]
-        if caller.is_checked:
+        if self.is_checked:
             tasks.append(asyncio.create_task(caller.keep_checking(needs)))
         if caller.needs_leader:
             tasks.append(asyncio.create_task(require_leader()))

@@ -1,70 +1,131 @@
-"""The client of one call, and the checks of its token, which the daemon makes (`permits.py`)."""
+"""The client of one call, and the checks of its credentials, which the daemon makes (`permits.py`)."""
 
 import asyncio
+import math
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
+from time import monotonic
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.etcd.core.rights import Need
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid
+from aspenfs.features.etcd.service.clients import EtcdClient
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
-from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.limits import MIB, TXN_OPS_MAX
+from aspenfs.lru import Lru
 
 TOKEN_USER: Final = "@token"  # the user whose password is a token; etcd's clients can only send passwords
 _NEEDS_MAX: Final = 5 * TXN_OPS_MAX  # in one check: a transaction's compares, and both branches with leases
-_RECHECK_S: Final = 2.0  # between two checks of a stream's token
+_RECHECK_S: Final = 2.0  # between two checks of a stream's token, or of a certificate
 _CREDENTIAL_CHARS_MAX: Final = 8_192  # of a name, a password or a token
+_CERTIFICATES_BYTES_MAX: Final = 16 * MIB  # of the chains whose tokens are kept
+_REFUSALS: Final = (errors.AccessDenied, errors.InvalidArgument, errors.NotFound)
+
+
+@dataclass
+class _CertificateLogin:
+    token: str = ""
+    checked_s: float = -math.inf
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class CertificateLogins:
+    """Logs clients in by their certificates. Connections with the same chain and address share a token."""
+
+    def __init__(self, link: DaemonLink) -> None:
+        self._link = link
+        self._logins: Lru[tuple[object, ...], _CertificateLogin] = Lru.of_bytes(_CERTIFICATES_BYTES_MAX)
+
+    async def token(self, client: EtcdClient, age_s_max: float) -> str:
+        """Returns a token for a chain that was checked at most `age_s_max` ago. Raises EtcdError."""
+        key, oldest_s = (client.remote, *client.certificates), monotonic() - age_s_max
+        login = self._logins.get(key) or _CertificateLogin()
+        async with login.lock:
+            if login.checked_s < oldest_s:
+                params = {"certificates": client.certificates, "remote": client.remote, "token": login.token}
+                login.checked_s, began_s = -math.inf, monotonic()
+                try:
+                    login.token = await self._link.call("etcd.certificate", params)
+                except _REFUSALS:
+                    text = "aspenfs: auth/cert refuses the client certificate; the audit trail has the reason"
+                    raise EtcdError(StatusCode.PERMISSION_DENIED, text) from None
+                login.checked_s = began_s
+                self._logins.keep(key, login, sum(map(len, client.certificates)))
+            return login.token
 
 
 class EtcdCaller:
-    """One call's client. Unless `is_checked`, it may do everything.
+    """One call's client. Without `logins`, nothing is checked, and it may do everything.
 
     `lasting` has what the call's watches need, by their ids.
     """
 
     def __init__(
-        self, link: DaemonLink, token: str, remote: str, *, is_checked: bool, needs_leader: bool
+        self,
+        link: DaemonLink,
+        logins: CertificateLogins | None,
+        client: EtcdClient,
+        token: str,
+        *,
+        needs_leader: bool,
     ) -> None:
-        self._link, self._token, self._remote = link, token.removeprefix("Bearer "), remote
-        self.is_checked, self.needs_leader = is_checked, needs_leader
+        self._link, self._logins, self._client = link, logins, client
+        self._token, self.needs_leader = token.removeprefix("Bearer "), needs_leader
         self.lasting: dict[int, Need] = {}
 
     async def log_in(self, name: str, password: str) -> str:
         """Returns a token. Raises EtcdError."""
-        if not self.is_checked:
+        if self._logins is None:
             raise EtcdError(StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         try:
             if "/" in name or not password or max(len(name), len(password)) > _CREDENTIAL_CHARS_MAX:
                 raise errors.AccessDenied("no such user")
-            if name == TOKEN_USER:
-                await self._permit(password, [], is_repeated=True)
-                return password
-            params = {"name": name, "password": password, "remote": self._remote}
-            return str(await self._link.call("etcd.login", params))
-        except (errors.AccessDenied, errors.InvalidArgument, errors.NotFound):
+            async with self._client.attempt:
+                if name == TOKEN_USER:
+                    await self._permit(token := password, [], is_repeated=True)
+                else:
+                    params = {"name": name, "password": password, "remote": self._client.remote}
+                    token = await self._link.call("etcd.login", params)
+        except _REFUSALS:
             raise invalid("authentication failed, invalid user ID or password") from None
+        self._client.mark_authenticated()
+        return token
+
+    async def authenticate(self) -> None:
+        """Checks the token or certificate if the connection is anonymous. Raises EtcdError."""
+        if self._client.is_anonymous:
+            async with self._client.attempt:
+                if self._client.is_anonymous:
+                    await self.check([], is_repeated=True)
+                    self._client.mark_authenticated()
 
     async def check(self, needs: Iterable[Need], *, is_repeated: bool = False) -> None:
-        """Raises EtcdError unless the token is valid and has all `needs`."""
-        if not self.is_checked:
+        """Raises EtcdError unless the token, or else the certificate, is valid and has all `needs`."""
+        if self._logins is None:
             return
-        if not self._token:
+        if not (self._token or self._client.certificates):
             raise invalid("user name is empty")
         needs = list(islice(needs, _NEEDS_MAX + 1))
         if len(needs) > _NEEDS_MAX:
             raise invalid("too many operations in txn request")
-        try:
-            is_allowed = await self._permit(self._token, list(dict.fromkeys(needs)), is_repeated=is_repeated)
-        except errors.AccessDenied:
-            raise EtcdError(StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token") from None
-        if not is_allowed:
+        needs = list(dict.fromkeys(needs))
+        # The token of a certificate may have ended since its last check, so there is a second attempt.
+        for age_s_max in [0] if self._token or self._client.is_anonymous else [_RECHECK_S, 0]:
+            token = self._token or await self._logins.token(self._client, age_s_max)
+            try:
+                if await self._permit(token, needs, is_repeated=is_repeated):
+                    return
+            except errors.AccessDenied:
+                continue
             raise EtcdError(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
+        raise EtcdError(StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token")
 
     async def _permit(self, token: str, needs: Sequence[Need], *, is_repeated: bool) -> bool:
         if len(token) > _CREDENTIAL_CHARS_MAX or not token.isascii():
             raise errors.AccessDenied("not a token")
-        params = {"token": token, "remote": self._remote, "needs": needs, "is_repeated": is_repeated}
+        params = {"token": token, "remote": self._client.remote, "needs": needs, "is_repeated": is_repeated}
         return await self._link.call("etcd.permit", params) is True
 
     async def keep_checking(self, needs: Sequence[Need]) -> None:

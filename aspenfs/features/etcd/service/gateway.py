@@ -13,10 +13,12 @@ from typing import Any, Final, TypeVar
 import h11
 from google.protobuf import json_format
 
+from aspenfs.features.etcd.core.allowance import ANONYMOUS_BYTES_MAX
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
 from aspenfs.features.etcd.service.api import REQUEST_BYTES_MAX, VERSION, EtcdApi
 from aspenfs.features.etcd.service.callers import EtcdCaller
+from aspenfs.features.etcd.service.clients import EtcdClient
 
 _BODY_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX  # base64 and names make JSON larger
 _IDLE_S: Final = 300  # after which a connection without a running request is closed
@@ -73,39 +75,51 @@ def _encode(fields: Any) -> bytes:
 
 
 class GatewayConnection:
-    """One client of the gateway, at the address `remote`."""
+    """One client of the gateway."""
 
     def __init__(
-        self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, remote: str
+        self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: EtcdClient
     ) -> None:
-        self._api, self._reader, self._writer, self._remote = api, reader, writer, remote
+        self._api, self._reader, self._writer, self._client = api, reader, writer, client
         self._http = h11.Connection(h11.SERVER)
+        self._request_bytes = 0  # that were read for the current request
 
     async def serve(self) -> None:
         """Answers requests until the client leaves or breaks the protocol."""
         with suppress(h11.ProtocolError):
             while isinstance(request := await self._next_event(), h11.Request):
+                await self._client.wait_turn()
                 try:
-                    await self._answer(request, await self._body())
+                    await self._answer(request)
                 except EtcdError as error:
+                    with suppress(EtcdError):
+                        await self._body()  # so that the connection can be used again
                     fields = {"error": error.text, "message": error.text, "code": error.code}
                     await self._respond(_HTTP_STATUS[error.code], fields)
                 self._http.start_next_cycle()  # raises unless the connection can be used again
+                self._request_bytes = 0
 
     async def _next_event(self) -> Any:
         while (event := self._http.next_event()) is h11.NEED_DATA:
+            size_max = ANONYMOUS_BYTES_MAX if self._client.is_anonymous else _BODY_BYTES_MAX
+            if self._request_bytes >= size_max:
+                if self._http.their_state is h11.IDLE:
+                    raise h11.RemoteProtocolError("the headers are too large")
+                raise invalid("request is too large")
             async with asyncio.timeout(_IDLE_S):
-                self._http.receive_data(await self._reader.read(_READ_BYTES))
+                data = await self._reader.read(min(_READ_BYTES, size_max - self._request_bytes))
+            self._request_bytes += len(data)
+            self._http.receive_data(data)
         return event
 
     async def _body(self) -> bytes:
+        """Returns the rest of the request's body. Raises EtcdError if that is too large."""
         if self._http.they_are_waiting_for_100_continue:
             await self._send(h11.InformationalResponse(status_code=100, headers=[]))
         body = bytearray()
-        while isinstance(event := await self._next_event(), h11.Data):
-            body += event.data
-            if len(body) > _BODY_BYTES_MAX:
-                raise invalid("request is too large")
+        while self._http.their_state is h11.SEND_BODY:
+            if isinstance(event := await self._next_event(), h11.Data):
+                body += event.data
         return bytes(body)
 
     async def _send(self, *events: Any) -> None:
@@ -117,22 +131,23 @@ class GatewayConnection:
         head = h11.Response(status_code=status, headers=[_JSON, ("content-length", str(len(body)))])
         await self._send(head, h11.Data(body), h11.EndOfMessage())
 
-    async def _answer(self, request: h11.Request, body: bytes) -> None:
+    async def _answer(self, request: h11.Request) -> None:
         path, headers, api = request.target.partition(b"?")[0], dict(request.headers), self._api
         if b"origin" in headers:  # any page in a browser on this host could otherwise change keys
             raise EtcdError(StatusCode.PERMISSION_DENIED, "aspenfs: requests from web pages are refused")
-        if (request.method, path) == (b"GET", b"/version"):
-            return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": VERSION})
-        if (request.method, path) == (b"GET", b"/health"):
+        if request.method == b"GET" and path in (b"/version", b"/health"):
+            await self._body()
+            if path == b"/version":
+                return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": VERSION})
             status, word = (503, "false") if api.is_leaderless else (200, "true")
             return await self._respond(status, {"health": word})
         if request.method != b"POST" or path not in _ROUTES:
             raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
         name, needs_leader = _ROUTES[path], headers.get(b"grpc-metadata-hasleader") == b"true"
         token = headers.get(b"authorization", b"").decode(errors="replace")
-        caller = api.caller(token, self._remote, needs_leader=needs_leader)
-        method = METHODS[name]
-        messages = _parse(body, method.request)
+        caller, method = api.caller(self._client, token, needs_leader=needs_leader), METHODS[name]
+        await api.admit(name, caller)
+        messages = _parse(await self._body(), method.request)
         if method.streams_requests:
             return await self._while_connected(self._stream(name, _each(messages), caller))
         message = next(messages)

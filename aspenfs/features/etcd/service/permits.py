@@ -1,7 +1,7 @@
 """The methods of the control socket by which the server's process logs clients in and checks their rights."""
 
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
@@ -14,12 +14,15 @@ from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.kv import leases
 from aspenfs.kv.keys import KEYS
 
+_CERT_LOGIN: Final = "auth/cert/login"
+
 
 def permit_commands(resources: Resources) -> dict[str, Command]:
     assert isinstance(resources.store, NodeStore)
     secrets = resources.part(SecretsTree).core
     return {
         "etcd.login": Command(partial(_login, secrets), small=True),
+        "etcd.certificate": Command(partial(_certificate, secrets), small=True),
         "etcd.permit": Command(partial(_permit, secrets, resources.store), small=True),
     }
 
@@ -29,6 +32,19 @@ async def _login(secrets: SecretsCore, call: Call) -> Any:
     params = call.params
     caller, path = CallerCredentials(remote=params["remote"]), f"auth/userpass/login/{params['name']}"
     response = await secrets.request(caller, SecretsOperation.UPDATE, path, {"password": params["password"]})
+    assert response.auth is not None
+    return response.auth["client_token"]
+
+
+async def _certificate(secrets: SecretsCore, call: Call) -> Any:
+    """Returns a token for the `certificates` of a handshake: `token`, if a login would give one like it."""
+    params = call.params
+    caller = CallerCredentials(remote=params["remote"], certificates=tuple(params["certificates"]))
+    if params["token"] and await secrets.is_login_current(
+        caller._replace(token=params["token"]), _CERT_LOGIN
+    ):
+        return params["token"]
+    response = await secrets.request(caller, SecretsOperation.UPDATE, _CERT_LOGIN, {})
     assert response.auth is not None
     return response.auth["client_token"]
 

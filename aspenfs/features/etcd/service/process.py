@@ -10,28 +10,31 @@ import logging
 import os
 import resource
 import socket
-import ssl
 import sys
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
 
+from aspenfs.features.etcd.core.allowance import Http2Allowance
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
 from aspenfs.features.etcd.service.api import REQUEST_BYTES_MAX, EtcdApi
+from aspenfs.features.etcd.service.clients import EtcdClient, EtcdClients
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.features.etcd.service.gateway import GatewayConnection
 from aspenfs.host import descriptors
 
 _HTTP2: Final = b"PRI"  # how its preface begins
 _FIRST_BYTES_S: Final = 10  # a client that sends nothing this long is disconnected
+_TOKEN_S: Final = 5  # after its allowance is spent, an anonymous client is disconnected this much later
+_ACCEPT_PAUSE_S: Final = 0.1  # after an error, such as a lack of descriptors
 _CONNECTIONS_MAX: Final = 4_096  # each may take three descriptors; further ones are closed
-_HOST_CONNECTIONS_MAX: Final = 512  # of one other host
 _MEMORY_BYTES_MAX: Final = 2 << 30  # grpcio has no bound on the requests that it receives at once
 _GRPC_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 _GRPC_OPTIONS: Final = (
@@ -46,8 +49,8 @@ _GRPC_OPTIONS: Final = (
 class _GrpcHandlers:
     """Gives grpcio the handler for each path."""
 
-    def __init__(self, api: EtcdApi, remotes: Mapping[str, str]) -> None:
-        self._api, self._remotes = api, remotes
+    def __init__(self, api: EtcdApi, clients: Mapping[str, EtcdClient]) -> None:
+        self._api, self._clients = api, clients
         self._handlers = {method.path: self._handler(name) for name, method in METHODS.items()}
 
     def service(self, details: Any) -> Any:
@@ -58,35 +61,36 @@ class _GrpcHandlers:
 
     def _handler(self, name: str) -> Any:
         api, method = self._api, METHODS[name]
+        # grpcio reads a single request before it calls the handler, which is too early to check a token.
+        takes_stream = method.streams_requests or api.is_checked
 
         async def handle(received: Any, context: Any) -> Any:
             metadata = dict(context.invocation_metadata() or ())
-            remote = self._remotes.get(context.peer()) if api.is_checked else ""
             try:
-                if remote is None:
-                    raise EtcdError(StatusCode.PERMISSION_DENIED, "aspenfs: connect to the address of etcd=")
+                if (client := self._clients.get(context.peer())) is None:
+                    raise EtcdError(StatusCode.UNAVAILABLE, "aspenfs: the connection has ended")
                 token = metadata.get("token") or metadata.get("authorization", "")
-                caller = api.caller(token, remote, needs_leader=metadata.get("hasleader") == "true")
-                request = (
-                    (parse(one) async for one in received) if method.streams_requests else parse(received)
-                )
+                caller = api.caller(client, token, needs_leader=metadata.get("hasleader") == "true")
+                await client.wait_turn()
+                await api.admit(name, caller)
+                if method.streams_requests:
+                    request = (parse(one) async for one in received)
+                else:
+                    request = parse(await context.read() if takes_stream else received)
                 if method.streams_responses:
                     return await api.stream(name, request, context.write, caller)
                 return await api.call(name, request, caller)
             except EtcdError as error:
                 await _abort(context, error)
 
-        def parse(data: bytes) -> Any:
-            try:
-                return method.request.FromString(data)
-            except DecodeError:
-                raise invalid("the request cannot be decoded") from None
+        def parse(data: Any) -> Any:
+            with suppress(DecodeError):
+                if data is not grpc.aio.EOF:
+                    return method.request.FromString(data)
+            raise invalid("the request cannot be decoded")
 
-        make: Callable[..., Any] = grpc.unary_unary_rpc_method_handler
-        if method.streams_requests:
-            make = grpc.stream_stream_rpc_method_handler
-        elif method.streams_responses:
-            make = grpc.unary_stream_rpc_method_handler
+        kinds = ["stream" if streams else "unary" for streams in (takes_stream, method.streams_responses)]
+        make = getattr(grpc, f"{kinds[0]}_{kinds[1]}_rpc_method_handler")
         return make(handle, response_serializer=method.response.SerializeToString)
 
 
@@ -145,90 +149,142 @@ class _Relay(asyncio.Protocol):
         self.closed.set()
 
 
+class _AnonymousRelay(_Relay):
+    """Relays no more than the allowance of an anonymous client, and the rest once that has authenticated."""
+
+    def __init__(self, other: Any, own: Any, client: EtcdClient) -> None:
+        super().__init__(other)
+        self._own, self._client, self._allowance = own, client, Http2Allowance()
+        self._held = b""
+        self._releasing: asyncio.Task[None] | None = None
+
+    def data_received(self, data: bytes) -> None:
+        if self._held:
+            self._held += data
+            return
+        count = self._allowance.take(data) if self._client.is_anonymous else len(data)
+        super().data_received(data[:count])
+        if count < len(data):
+            self._held = data[count:]
+            self._own.pause_reading()
+            self._releasing = asyncio.create_task(self._release())
+
+    async def _release(self) -> None:
+        try:
+            async with asyncio.timeout(_TOKEN_S):
+                await self._client.authenticated.wait()
+        except TimeoutError:
+            self._client.disconnect()
+            return
+        held, self._held = self._held, b""
+        self._own.resume_reading()
+        super().data_received(held)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(error)
+        if self._releasing is not None:
+            self._releasing.cancel()
+
+
 class _Front:
     """Passes each connection to grpcio or to the gateway.
 
-    `remotes` has the address of each relayed client, by the name that grpcio reports for its connection.
+    `relayed` has each client of grpcio, by the name that grpcio reports for its connection.
     """
 
-    def __init__(self, api: EtcdApi, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, api: EtcdApi, tls: Any) -> None:
         self._api, self._tls = api, tls
-        self.grpc_name = _new_name()
-        self.remotes: dict[str, str] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._counts: Counter[str] = Counter()  # of connections, by the client's address
+        self.relayed: dict[str, EtcdClient] = {}
+        self._clients = EtcdClients(descriptors.connections_max(_CONNECTIONS_MAX), is_checked=api.is_checked)
+        self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
 
-    async def run(self, listener: socket.socket) -> None:
-        count_max = descriptors.connections_max(_CONNECTIONS_MAX)
+    async def run(self, listener: socket.socket, grpc_path: str) -> None:
         listener.setblocking(False)
         while True:
-            client, address = await asyncio.get_running_loop().sock_accept(listener)
-            remote = address[0].removeprefix("::ffff:")
-            is_greedy = self._counts[remote] >= _HOST_CONNECTIONS_MAX and not ip_address(remote).is_loopback
-            if is_greedy or len(self._tasks) >= count_max:
-                client.close()
+            try:
+                accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:
+                await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
-            self._counts[remote] += 1
-            self._tasks.add(task := asyncio.create_task(self._serve(client, remote)))
-            task.add_done_callback(self._tasks.discard)
+            client = self._clients.admit(address[0].removeprefix("::ffff:"), partial(self._end, accepted))
+            if client is None:
+                accepted.close()
+            else:
+                self._tasks[accepted] = asyncio.create_task(self._serve(accepted, client, grpc_path))
+            await asyncio.sleep(0)  # `sock_accept` lets no other task run while connections wait
 
-    async def _serve(self, client: socket.socket, remote: str) -> None:
-        opening = _Opening()
+    def _end(self, accepted: socket.socket) -> None:
+        if task := self._tasks.get(accepted):
+            task.cancel()
+
+    async def _serve(self, accepted: socket.socket, client: EtcdClient, grpc_path: str) -> None:
+        opening, loop = _Opening(), asyncio.get_running_loop()
         try:
             with suppress(OSError):  # a timeout and a failed handshake are such errors too
-                client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                with accepted:
+                    await client.wait_turn()
+                    accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    taken = socket.socket(fileno=accepted.detach())
                 async with asyncio.timeout(_FIRST_BYTES_S):
-                    await asyncio.get_running_loop().connect_accepted_socket(
-                        lambda: opening, client, ssl=self._tls
-                    )
+                    await loop.connect_accepted_socket(lambda: opening, taken, ssl=self._tls)
+                    client.certificates = opening.transport.get_extra_info("peercert", ())
                     await opening.is_done.wait()
-                await (self._relay if opening.first.startswith(_HTTP2) else self._gateway)(opening, remote)
+                if opening.first.startswith(_HTTP2):
+                    await self._relay(opening, client, grpc_path)
+                else:
+                    await self._gateway(opening, client)
         finally:
-            if opening.transport is not None:
-                opening.transport.close()
-            self._counts[remote] -= 1
-            if not self._counts[remote]:
-                del self._counts[remote]
+            if opening.transport is not None:  # closing TLS waits for the client
+                (opening.transport.abort if client.is_anonymous else opening.transport.close)()
+            self._clients.remove(client)
+            del self._tasks[accepted]
 
-    async def _gateway(self, opening: _Opening, remote: str) -> None:
+    async def _gateway(self, opening: _Opening, client: EtcdClient) -> None:
         reader = asyncio.StreamReader()
         opening.hand_over(protocol := asyncio.StreamReaderProtocol(reader))
         writer = asyncio.StreamWriter(opening.transport, protocol, reader, asyncio.get_running_loop())
         try:
-            await GatewayConnection(self._api, reader, writer, remote).serve()
+            await GatewayConnection(self._api, reader, writer, client).serve()
         finally:
             writer.close()
 
-    async def _relay(self, opening: _Opening, remote: str) -> None:
-        loop, name, inner = asyncio.get_running_loop(), _new_name(), _Relay(opening.transport)
+    async def _relay(self, opening: _Opening, client: EtcdClient, grpc_path: str) -> None:
+        name, inner = f"aspenfs-etcd-{os.urandom(16).hex()}", _Relay(opening.transport)
         with socket.socket(socket.AF_UNIX) as own:
             own.setblocking(False)
             own.bind(f"\0{name}")
-            own.connect(f"\0{self.grpc_name}")
-            transport, _ = await loop.create_unix_connection(
+            own.connect(grpc_path)
+            transport, _ = await asyncio.get_running_loop().create_unix_connection(
                 lambda: inner, sock=socket.socket(fileno=own.detach())
             )
-        self.remotes[f"unix-abstract:{name}"] = remote
+        self.relayed[f"unix-abstract:{name}"] = client
         try:
-            opening.hand_over(outer := _Relay(transport))
+            outer = _AnonymousRelay(transport, opening.transport, client)
             outer.closed = inner.closed  # the end of either ends both
+            opening.hand_over(outer)
             await inner.closed.wait()
         finally:
-            del self.remotes[f"unix-abstract:{name}"]
+            del self.relayed[f"unix-abstract:{name}"]
             transport.abort()
 
 
-def _new_name() -> str:
-    """Returns a name for an abstract unix socket. Like a loopback address, it is open to this host."""
-    return f"aspenfs-etcd-{os.urandom(16).hex()}"
+def _listen_privately(server: Any, directory: str) -> str:
+    """Gives grpcio a unix socket, and returns a path to it that only this process has."""
+    path = f"/proc/self/fd/{os.open(directory, os.O_PATH)}/etcd.sock"  # short enough for a socket
+    os.umask(0o077)
+    server.add_insecure_port(f"unix:{path}")
+    descriptor = os.open(path, os.O_PATH)
+    os.unlink(path)
+    return f"/proc/self/fd/{descriptor}"
 
 
-def _tls_context(certificate: str, key: str) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.set_alpn_protocols(["http/1.1", "h2"])  # in this order: only gRPC clients offer no HTTP/1.1
-    context.load_cert_chain(certificate, key, "")
-    return context
+def _tls_context(certificate: str, key: str) -> Any:
+    from aspenfs.web.client_certificates import RequestingContext
+
+    protocols = b"http/1.1", b"h2"  # in this order: only gRPC clients offer no HTTP/1.1
+    return RequestingContext(
+        Path(certificate).read_bytes(), Path(key).read_bytes(), protocols, for_browsers=False
+    )
 
 
 def _url(listener: socket.socket, scheme: str) -> str:
@@ -244,10 +300,10 @@ async def _serve(listener: socket.socket, control_socket: str, tls: Sequence[str
     await link.refresh_view()
     api = EtcdApi(link, _url(listener, "https" if tls else "http"))
     front = _Front(api, _tls_context(*tls) if tls else None)
-    server = grpc.aio.server(handlers=[_GrpcHandlers(api, front.remotes)], options=_GRPC_OPTIONS)
-    server.add_insecure_port(f"unix-abstract:{front.grpc_name}")
+    server = grpc.aio.server(handlers=[_GrpcHandlers(api, front.relayed)], options=_GRPC_OPTIONS)
+    grpc_path = _listen_privately(server, os.path.dirname(control_socket))
     await server.start()
-    await asyncio.gather(link.follow_view(), front.run(listener))
+    await asyncio.gather(link.follow_view(), front.run(listener, grpc_path))
 
 
 if __name__ == "__main__":

@@ -333,6 +333,19 @@ class SecretsCore:
                     raise
         return authorizer
 
+    async def is_login_current(self, caller: CallerCredentials, path: str) -> bool:
+        """Whether a caller's token is valid, and its certificates would get one like it at `path` now.
+
+        It neither writes nor audits. Raises Sealed.
+        """
+        await self.store.barrier()
+        await self.seal.prepare()
+        opened = self.opened()
+        try:
+            return await opened.logins.would_repeat(path, await self._identify(opened, caller, is_use=False))
+        except errors.AccessDenied:
+            return False
+
     async def revoke_own(self, identity: CallerIdentity) -> None:
         """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""
         opened, update = self.opened(), SecretsOperation.UPDATE

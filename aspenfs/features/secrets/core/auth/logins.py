@@ -9,6 +9,7 @@ from typing import cast
 from aspenfs import errors
 from aspenfs.features.secrets.core.audit.records import AuditScope
 from aspenfs.features.secrets.core.auth import addresses
+from aspenfs.features.secrets.core.auth.cert.method import CertLogins
 from aspenfs.features.secrets.core.auth.failed_logins import FailedLogins
 from aspenfs.features.secrets.core.auth.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.features.secrets.core.auth.methods import METHODS
@@ -16,7 +17,12 @@ from aspenfs.features.secrets.core.auth.token_rows import Token
 from aspenfs.features.secrets.core.auth.tokens import DISABLED, Tokens
 from aspenfs.features.secrets.core.identity.people import People
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
-from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsRequest, SecretsResponse
+from aspenfs.features.secrets.core.request import (
+    JSON,
+    CallerIdentity,
+    SecretsRequest,
+    SecretsResponse,
+)
 from aspenfs.kv.levels import LOGINS
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock
@@ -75,6 +81,12 @@ class Logins:
         if found is None or found[0].type not in METHODS:
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
         return _limits(await self._method(found[0]).renew(token, caller))
+
+    async def would_repeat(self, path: str, caller: CallerIdentity) -> bool:
+        """Whether a login by certificate at `path` would give the policies and metadata that `caller` has."""
+        found = await self._mounts.find(path)
+        method = found and self._mounts.engine(found[0])
+        return isinstance(method, CertLogins) and await method.would_repeat(caller)
 
     def _method(self, mount: EngineMount) -> AuthMethod:
         return cast("AuthMethod", self._mounts.engine(mount))

@@ -146,6 +146,15 @@ class CertLogins:
         role.check_same_policies(token)
         return role
 
+    async def would_repeat(self, caller: CallerIdentity) -> bool:
+        """Whether a login by the chain of `caller` would give the policies and metadata that it has."""
+        try:
+            name, role, path = await self._match(caller.certificates, "", self._context.work)
+        except LoginRefusal:
+            return False
+        differing = {*role.token_policies} ^ {*caller.policies}
+        return differing <= {"default"} and role.metadata(name, path[0]) == caller.metadata
+
     async def _match(self, shown: Sequence[bytes], wanted: str, work: Executor) -> _Match:
         """Returns the role `wanted`, or the first role if that is "", that admits a chain.
 
