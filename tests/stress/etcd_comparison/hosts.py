@@ -29,7 +29,7 @@ from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median, memory_mib
 from tools.harness.fixtures import new_cluster, scratch
 
-PORT, LOAD_S, MEMORY_MIB_MAX = 2379, 10, 800
+PORT, LOAD_S, MEMORY_MIB_MAX = 2379, 10, 600
 
 
 def findings() -> Iterator[str]:

@@ -11,6 +11,7 @@ import os
 import resource
 import socket
 import sys
+from asyncio import sslproto
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -34,6 +35,7 @@ _HTTP2: Final = b"PRI"  # how its preface begins
 _FIRST_BYTES_S: Final = 10  # a client that sends nothing this long is disconnected
 _TOKEN_S: Final = 5  # after its allowance is spent, an anonymous client is disconnected this much later
 _ACCEPT_PAUSE_S: Final = 0.1  # after an error, such as a lack of descriptors
+_TLS_BUFFER_BYTES: Final = 32_768
 _CONNECTIONS_MAX: Final = 4_096  # each may take three descriptors; further ones are closed
 _MEMORY_BYTES_MAX: Final = 2 << 30  # grpcio has no bound on the requests that it receives at once
 _GRPC_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
@@ -108,6 +110,8 @@ class _Opening(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
+        if hasattr(transport, "set_read_buffer_limits"):  # with TLS
+            transport.set_read_buffer_limits(_TLS_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
         self.first += data
@@ -281,6 +285,8 @@ def _listen_privately(server: Any, directory: str) -> str:
 def _tls_context(certificate: str, key: str) -> Any:
     from aspenfs.web.client_certificates import RequestingContext
 
+    # By default a connection that is not read holds 256 KiB in each of four buffers.
+    sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
     protocols = b"http/1.1", b"h2"  # in this order: only gRPC clients offer no HTTP/1.1
     return RequestingContext(
         Path(certificate).read_bytes(), Path(key).read_bytes(), protocols, for_browsers=False
