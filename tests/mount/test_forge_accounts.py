@@ -83,6 +83,7 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
             ann = browse(server)
             ann.submit(ann.get("/sign-in"), "Sign in with a token", token=token)
             ann.submit(ann.get(f"/forge/team/app/-/patches/{number}"), "merge", method=method)
+        assert "personal token does not open" in ann.get("/account").text()
         server.git(work, "fetch", url, "main")
         log = server.git(work, "log", "-2", "--first-parent", "--format=%an|%cn <%ce>", "FETCH_HEAD").split(
             "\n"

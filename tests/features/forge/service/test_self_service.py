@@ -18,7 +18,7 @@ from aspenfs.web.connection import HttpPeer
 from tests.features.forge.forges import forge
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.identity.test_people import Place, believing, rule  # noqa: F401 – a fixture
-from tests.features.secrets.core.identity.test_ssh_keys import new_key
+from tests.features.secrets.core.identity.test_ssh_keys import new_key, suspend_commits
 
 MANUAL = (Path(__file__).parents[4] / "docs/forge/accounts.md").read_text()
 PEOPLE = re.search(r"```hcl\n(.*?)```", MANUAL, re.DOTALL)[1]
@@ -119,6 +119,7 @@ async def test_tokens_are_bounded_in_number_and_time_and_revoked_only_by_their_o
         except errors.InvalidArgument:
             await trio.lowlevel.checkpoint()
 
+    suspend_commits(at.store)
     async with trio.open_nursery() as nursery:
         for name in "abc":
             nursery.start_soon(make, name)

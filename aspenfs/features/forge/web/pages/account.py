@@ -69,7 +69,10 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
 
 
 async def _page(requester: Requester, new_token: str = "") -> WebPage:
-    account = await accounts.show(requester, {})
+    try:
+        account = await accounts.show(requester, {})
+    except errors.NotPermitted as error:  # every page links to this one, whatever the token
+        return WebPage("no_account.html", {"cause": str(error)})
     ttls_s = {account["default_ttl_s"], account["max_ttl_s"]}
     ttls_s |= {ttl_s for ttl_s in _TTLS_S if ttl_s < account["max_ttl_s"]}
     return WebPage("account.html", {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s)})

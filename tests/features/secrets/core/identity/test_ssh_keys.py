@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+import trio.testing
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 
 from aspenfs import errors
@@ -26,6 +27,17 @@ def security_key():
     parts = (b"sk-ssh-ed25519@openssh.com", base64.b64decode(new_key().split()[1])[-32:], b"ssh:")
     wire = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     return f"{parts[0].decode()} {base64.b64encode(wire).decode()}"
+
+
+def suspend_commits(store):
+    """Lets other tasks run before each transaction, as a cluster does."""
+    txn = store.txn
+
+    async def suspended(*arguments):
+        await trio.testing.wait_all_tasks_blocked()
+        return await txn(*arguments)
+
+    store.txn = suspended
 
 
 def keygen(*arguments):
@@ -81,6 +93,7 @@ def test_a_key_leads_to_one_person_with_their_groups_and_policies():
             except errors.AlreadyExists:
                 pass
 
+        suspend_commits(at.store)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(add, ann)
             nursery.start_soon(add, bob)
