@@ -18,6 +18,7 @@ from tests.mount.clusters import Cluster
 from tests.mount.mounting import BIN
 from tests.mount.smart_http import Server
 from tests.mount.visitors import Visitor
+from tests.sizes import cases, sized
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -56,18 +57,16 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
         (host.base / ".ssh/id_ed25519.pub").write_text(new_key() + "\r\n")
         login = "login", f"localhost:{server.port}", "--user", "ann", "--ca-cert", server.certificate, "--git"
         host.aspen(*login, stdin=b"secret")
-        steps = "".join(re.findall(r"```sh\n(.*?)```", MANUAL.partition("## Name and")[2], re.DOTALL))
+        blocks = re.findall(r"```sh\n(.*?)```", MANUAL.partition("## Name and")[2], re.DOTALL)
+        steps = "".join(line for block in blocks for line in block.splitlines(True)[: sized(1, long=9)])
         printed = ""
         for step in steps.replace("~", str(host.base)).replace("policy.toml", f"{host.base}/p").splitlines():
             command, _, file = step.partition(" > ")
             printed += (output := host.aspen(*shlex.split(command)[1:])).decode()
             if file:
                 Path(file).write_bytes(output)
-        for expected in (
-            r"SHA256:\S+ +20.* laptop",
-            r"ci +read team/\*; checks team/app",
-            server.url("ann/ideas"),
-        ):
+        listed = [r"SHA256:\S+ +20.* laptop", r"ci +read team/\*; checks team/app", server.url("ann/ideas")]
+        for expected in cases(r"SHA256:\S+ laptop", server.url("ann/notes"), long=listed):
             assert re.search(expected, printed), printed
         assert "not sent" in host.refused("account", "key", "add", "-", stdin=PRIVATE.encode())
         assert "create and sudo on forge/bob/a" in host.refused("forge", "create", "bob/a")
