@@ -65,6 +65,7 @@ async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem
             for number in _open_issues(issues, texts):
                 if number not in found and not await _has_closed(issues, commit, number):
                     found[number] = recorded.decode()
+                await repository.chunks.yield_to_loop()
             await repository.chunks.yield_to_loop()
     return found
 
