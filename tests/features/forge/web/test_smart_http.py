@@ -286,7 +286,7 @@ async def test_a_download_ends_when_its_client_is_gone(
     served = Served(team, tmp_path, monkeypatch)
     await served.secrets.init()
     await team.push(MAIN, await team.commit(team.first, files={b"f": b"x" * 1_000}))
-    monkeypatch.setattr("aspenfs.features.forge.web.pages.files._PIECE_BYTES", 1)
+    monkeypatch.setattr("aspenfs.features.forge.web.pages.files.PIECE_BYTES", 1)
     served.gone.set()
     assert (await served("/forge/r/-/raw/main/f")).endswith("[cut]")
 
