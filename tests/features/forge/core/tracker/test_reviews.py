@@ -100,8 +100,10 @@ async def test_threads_are_answered_resolved_and_reopened(team: Team):
 async def test_pushes_to_its_branch_become_revisions_of_a_patch(team: Team):
     tracker = team.tracker
 
-    async def extend(who=ANN):
-        result = await team.push(TOPIC, await team.commit(team.ref(TOPIC) or team.first), who)
+    async def extend(who=ANN, meanwhile=None):
+        commit = await team.commit(team.ref(TOPIC) or team.first)
+        team.store.overtaking = meanwhile
+        result = await team.push(TOPIC, commit, who)
         return [one.action for one in result.patches]
 
     await extend()
@@ -110,8 +112,7 @@ async def test_pushes_to_its_branch_become_revisions_of_a_patch(team: Team):
     for source, target in (("none", ""), ("main", ""), ("topic", "main/x")):
         with pytest.raises(errors.InvalidArgument):
             await tracker.open_patch(ANN, source, target)
-    team.store.overtaking = lambda: tracker.open_patch(ANN, "topic", title="Mine")
-    assert await extend(BOB) == ["updated"]
+    assert await extend(BOB, lambda: tracker.open_patch(ANN, "topic", title="Mine")) == ["updated"]
     patch = await tracker.open_patch(ANN, "topic", "main")
     assert (patch.number, patch.title, patch.source) == (1, "Mine", "topic")
     assert [one.author for one in patch.revisions] == ["ann", "bob"]
