@@ -55,6 +55,7 @@ page() {
     local url=URL$1 ca=CA$1 path=$2; shift 2
     curl -sSL --cacert ${!ca} -b ~/cookies -c ~/cookies -H 'Sec-Fetch-Site: same-origin' "$@" "${!url}$path"
 }
+sign_in() { page $1 /sign-in -d mount=userpass -d username=$2 -d password=password-of-$2 -o /dev/null; }
 """
 SET_UP: Final = """
 ssh-keygen -qt ed25519 -N '' -f host; echo "host $(cat host.pub)" > known_hosts
@@ -95,7 +96,7 @@ STEPS: Final = (
     ("as bob; GIT_TRACE_PACKET=1 git ls-remote git@n2:team/app", "version 2"),
     ("as bob; git -c protocol.version=0 clone git@n3:team/app old; cat old/settings", "timeout = 10"),
     ("as bob; git archive --remote=git@n2:team/app main | tar t", "settings"),
-    ("as bob; page 2 /sign-in -d username=bob -d password=password-of-bob -d next=/forge/team/app",
+    ("as bob; sign_in 2 bob; page 2 /forge/team/app",
      "git clone git@n2:team/app.git"),
     ("as bob; ssh git@n1 id", "has no shell"),
     ("as bob; ssh -s git@n1 sftp || echo exit $?", "exit 1"),  # sshd drops a subsystem's stderr
@@ -108,8 +109,7 @@ STEPS: Final = (
      "aspen account key add id.pub --title laptop; ssh git@n3", "Hello ann!"),
     ("as ann; git clone git@n1:team/app.git; cd app; git switch -c wait; echo 'timeout = 3' > settings; "
      "git commit -am 'Wait longer'; git push -u origin wait", "/-/patches/new?source=wait"),
-    ("as ann; page 1 /sign-in -d username=ann -d password=password-of-ann -o /dev/null; "
-     f"page 1 '{_PATCHES}/new?source=wait' -d title=Patience", "Patience"),
+    (f"as ann; sign_in 1 ann; page 1 '{_PATCHES}/new?source=wait' -d title=Patience", "Patience"),
     (f"as bob; page 2 {_PATCHES}/1 -d action=thread -d path=settings -d side=new -d line=1 -d revision=1 "
      "-d body=Shorter", "Shorter"),
     (KILL, ""),
@@ -122,6 +122,12 @@ STEPS: Final = (
     ("on 2 forge reflog team/app refs/heads/wait | grep -F $(ssh-keygen -lf ann/id.pub | cut -d' ' -f2)",
      " ann "),
     ("on 2 forge rename team/app team/service; as bob; git -C old fetch", "now called team/service"),
+    ("ASPEN_STATE_DIR=$STATE3 git ls-remote aspen://team/app", "refs/heads/wait"),
+    ("as bob; git -c http.sslCAInfo=$CA3 ls-remote "
+     "${URL3/localhost/bob:password-of-bob@localhost}/forge/team/app.git", "refs/heads/wait"),
+    ("as bob; page 2 /forge/team/app/-/patches/1 -o /dev/null -w '%{url_effective}'", "/service/-/patches/1"),
+    ("as bob; cd old; head -c 50M /dev/urandom > noise; git add .; git commit -qm Noise; time git push -q; "
+     "time git clone -q git@n2:team/service ../new; cmp noise ../new/noise && echo same", "same"),
     ("as ann; aspen login $URL2 --user ann --ca-cert $CA2 <<< password-of-ann; "
      "aspen account key remove laptop; git -C app fetch", "Permission denied"),
     ("on 2 identity disable bob; as bob; git ls-remote git@n3:team/service", "identity is disabled"),

@@ -47,7 +47,7 @@ class SshSocket:
         self._changed = trio.Event()
 
     def configure(self, settings: SshSettings | None) -> None:
-        """Saves the settings and opens the socket, or with None ends all sessions and removes both.
+        """Saves the settings and opens the socket, or with None removes both. A change ends all sessions.
 
         Raises InvalidArgument for a privileged account, and StorageError.
         """
@@ -66,6 +66,8 @@ class SshSocket:
             sync_directory(self._file.parent)
         except OSError as error:
             raise errors.StorageError(f"cannot set up SSH: {error}") from None
+        if self.settings is not None and self.settings != settings:
+            self._changed.set()
         self.settings = settings
 
     async def run(self, load: Callable[[], Handler]) -> None:

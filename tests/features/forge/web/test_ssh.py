@@ -183,7 +183,10 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
 
         with pytest.raises(errors.InvalidArgument, match="neither root"):
             host.socket.configure(SshSettings(0))
+        waiting = await trio.open_unix_socket(host.socket.path)
+        assert "nobody has this key" in await host.ask()  # so the earlier connection is accepted too
         host.socket.configure(SshSettings(4001))
+        assert await rest(waiting) == ""
         async with await trio.open_unix_socket(host.socket.path) as stream:
             with trio.fail_after(5):
                 assert await stream.receive_some() == b""  # it is closed before it is asked anything
