@@ -32,6 +32,16 @@ def says_no(mount: Mount, *arguments: str) -> str:
     return done.stderr.decode()
 
 
+def test_ssh_is_refused_for_an_account_that_is_privileged_or_cannot_log_in(mount: Mount) -> None:
+    for account, cause in {
+        "root": "neither root",
+        "nobody": "can start no command",
+        "absent": "useradd",
+    }.items():
+        assert cause in says_no(mount, "forge", "sshd", account)
+    assert not (mount.state / "ssh.json").exists()
+
+
 def test_create_list_show_rename_and_delete(mount: Mount) -> None:
     path = Path(
         mount.aspen("forge", "create", "team/app", "--description", "It works", "--branch", "trunk")

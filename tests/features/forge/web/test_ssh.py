@@ -108,8 +108,8 @@ async def serving(team, home):
 
 
 def creation(team, ref):
-    line = f"{'0' * 40} {team.first} {ref}\0report-status"
-    return pkt_line.line(line.encode()) + pkt_line.FLUSH + pack_of()
+    line = f"{'0' * 40} {team.first} {ref}\0report-status push-options"
+    return b"".join(pkt_line.line(one.encode()) + pkt_line.FLUSH for one in (line, "ci.skip")) + pack_of()
 
 
 @in_team
