@@ -98,6 +98,13 @@ STEPS: Final = (
     ("as bob; git archive --remote=git@n2:team/app main | tar t", "settings"),
     ("as bob; sign_in 2 bob; page 2 /forge/team/app",
      "git clone git@n2:team/app.git"),
+    ("as bob; git lfs install; cd app; git lfs track '*.bin'; "
+     "for n in $(seq 12); do head -c ${n}00000 /dev/urandom > $n.bin; done; "
+     "head -c 40M /dev/urandom > large.bin; "
+     "git add .; git commit -m Large; git push origin HEAD:refs/heads/large", "[new branch]"),
+    ("as bob; git clone -b large git@n3:team/app large; diff -r -x .git app large && echo same", "same"),
+    ("as bob; cd large; git lfs lock large.bin; cd ../app; git lfs locks --verify", "O large.bin"),
+    ("as bob; cd app; git lfs unlock large.bin", "Unlocked large.bin"),
     ("as bob; ssh git@n1 id", "has no shell"),
     ("as bob; ssh -s git@n1 sftp || echo exit $?", "exit 1"),  # sshd drops a subsystem's stderr
     ("as bob; ssh -o SetEnv=SSH_USER_AUTH=/dev/null git@n1", "Hello bob!"),

@@ -2,6 +2,8 @@
 
 import base64
 import os
+import re
+import shutil
 import sys
 import tempfile
 from contextlib import asynccontextmanager
@@ -16,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from aspenfs import errors
 from aspenfs.features.forge.core import pkt_line
+from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.host import GitHost
@@ -233,3 +236,41 @@ async def test_a_certificate_stands_for_the_one_entity_whose_id_it_names(team, t
         await check_refused(good, "expired")
         await host.write("ssh/roles/any", **role, allowed_users="*")
         await check_refused(good, "could become anybody")
+
+
+@in_team
+async def test_git_lfs_transfers_objects_and_locks_files(team, tmp_path):
+    content, work = os.urandom(2**20 + 5), tmp_path / "r"
+    async with serving(team, tmp_path) as host:
+        await host.git(tmp_path, "clone", "git@host:r.git")
+        await host.git(work, "config", "lfs.concurrentTransfers", "1")
+        await host.git(work, "lfs", "install", "--local")
+        (work / "a.bin").write_bytes(content)
+        commit(work, ".gitattributes", "*.bin filter=lfs -text\n")
+        await host.git(work, "lfs", "push", "origin", "main")
+        shutil.rmtree(work / ".git/lfs/objects")
+        await host.git(work, "lfs", "fetch", "origin", "main")
+        assert [path.read_bytes() for path in work.glob(".git/lfs/objects/*/*/*")] == [content]
+        await host.git(work, "lfs", "lock", "a.bin")
+        theirs, _ = await locks.lock(team.repository, "b.bin", ADMIN, 1)
+        oid, command = "0" * 64, "git-lfs-transfer r upload"
+        requests = [
+            message(f"put-object {oid}", "size=1", data=b"x"),
+            message(f"get-object {oid}", "size=1"),
+            message(f"unlock {theirs.id}"),
+            message("lock", "path=a.bin"),
+            message("list-lock"),
+            message(f"unlock {locks.of_path(team.repository, 'a.bin').id}"),
+            message("quit"),
+        ]
+        said = await host.ask(command, stdin=b"".join(requests))
+        assert re.findall(r"status (\d+)", said) == ["400", "404", "403", "409", "200", "200", "200"]
+        assert sorted(re.findall(r"owner \w+ (\w+)", said)) == ["ours", "theirs"]
+        await team.forge.change("r", ADMIN, writers=[], contributors=[])
+        assert "ann may not write" in await host.ask(command, stdin=requests[0] + requests[-1])
+        assert "not the protocol" in await host.ask(command, stdin=b"junk")
+
+
+def message(*lines, data=None):
+    body = b"" if data is None else b"0001" + pkt_line.line(data)
+    return b"".join(pkt_line.line(f"{line}\n".encode()) for line in lines) + body + pkt_line.FLUSH

@@ -16,6 +16,7 @@ from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.smart.receive_pack import renamed_note
+from aspenfs.features.forge.web.ssh import lfs_transfer
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.features.forge.web.ssh.transfers import GitTransfers
 from aspenfs.features.secrets.core.identity.index import IdentityIndex
@@ -44,6 +45,8 @@ class SshCommands:
             "git-upload-pack": SshCommand(git.fetch),
             "git-receive-pack": SshCommand(git.push),
             "git-upload-archive": SshCommand(git.archive),
+            "git-lfs-transfer": SshCommand(lfs_transfer.transfer, 1),
+            "git-lfs-authenticate": SshCommand(lfs_transfer.authenticate, 1),
         }
         self._sessions, self._sessions_max = Counter[str](), descriptors.connections_max(SESSIONS_MAX)
 
