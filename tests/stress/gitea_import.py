@@ -172,12 +172,11 @@ def run(arguments):
     refs = ("ls-remote", "--heads", "--tags")
     assert git(work, *refs, str(path)) == git(work, *refs, gitea.remote("ann/app"))
 
-    # Under another host name, Gitea takes its own users for those of another forge, as with GitHub.
-    source = {"clone_addr": f"http://localhost:{gitea.port}/ann/app", "service": "gitea", "auth_token": token}
+    # Gitea migrates from itself as it does from GitHub.
+    source = {"clone_addr": f"{gitea.url}/ann/app", "service": "gitea", "auth_token": token}
     gitea.api("POST", "/repos/migrate", repo_name="migrated", issues=True, pull_requests=True, **source)
-    imported("migrated")
-    assert aspen("issue", "show", "migrated", "2")["author"] == "migrated:bob"
-    assert aspen("patch", "show", "migrated", str(FORKED))["comment_count"] >= len(texts)
+    assert "the authors of what Gitea has migrated" in imported("migrated")
+    assert len({aspen("patch", "show", name, str(FORKED))["head"] for name in ("app", "migrated")}) == 1
 
     assert aspen("check")["clean"]
     assert aspen("forge", "show", "app")["readers"] == []

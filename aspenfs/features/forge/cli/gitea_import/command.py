@@ -131,6 +131,14 @@ class _Import:
                 self._import_item(issue, comments[number], stamps.get(number))
             self._import_refs(only_new=False)
         self._notes += copy_objects(self.path, source.address, source.git_environment)
+        if (
+            about.get("original_url")
+            and issues
+            and not any(one.get("original_author") for one in issues.values())
+        ):
+            self._notes.append(
+                "the authors of what Gitea has migrated from another forge; its API shows who migrated"
+            )
         self._notes += self._left_behind(listed, chain(issues.values(), *comments.values()))
 
     def report(self) -> Iterator[str]:
