@@ -157,7 +157,8 @@ class Mount:
             subprocess.run(
                 ["umount", "-l", str(self.mountpoint)], check=False, capture_output=True, timeout=30
             )
-        users_socket(self.state, os.geteuid()).unlink(missing_ok=True)  # a killed daemon leaves it
+        for suffix in (".sock", ".ssh"):  # a killed daemon leaves them
+            users_socket(self.state, os.geteuid()).with_suffix(suffix).unlink(missing_ok=True)
         shutil.rmtree(self.base)
 
     # --- looking ---

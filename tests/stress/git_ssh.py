@@ -14,7 +14,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from aspenfs.features.forge.service.ssh_socket import SshSocket
 from tests.features.forge.gits import PLAIN
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import BIN, wait_for
@@ -129,9 +128,10 @@ STEPS: Final = (
     ("on 2 forge reflog team/app refs/heads/wait | grep -F $(ssh-keygen -lf ann/id.pub | cut -d' ' -f2)",
      " ann "),
     ("on 2 forge rename team/app team/service; as bob; git -C old fetch", "now called team/service"),
+    ("as bob; git clone -qb large git@n3:team/app former; cmp {large,former}/large.bin && echo same", "same"),
+    ("as bob; git clone -qb large -c http.sslCAInfo=$CA3 ${URL3/localhost/bob:password-of-bob@localhost}"
+     "/forge/team/app.git by-https; cmp {large,by-https}/large.bin && echo same", "same"),
     ("ASPEN_STATE_DIR=$STATE3 git ls-remote aspen://team/app", "refs/heads/wait"),
-    ("as bob; git -c http.sslCAInfo=$CA3 ls-remote "
-     "${URL3/localhost/bob:password-of-bob@localhost}/forge/team/app.git", "refs/heads/wait"),
     ("as bob; page 2 /forge/team/app/-/patches/1 -o /dev/null -w '%{url_effective}'", "/service/-/patches/1"),
     ("as bob; cd old; head -c 50M /dev/urandom > noise; git add .; git commit -qm Noise; time git push -q; "
      "time git clone -q git@n2:team/service ../new; cmp noise ../new/noise && echo same", "same"),
@@ -175,7 +175,6 @@ def run(arguments: argparse.Namespace) -> int:
         for script, expected in STEPS:
             if script == KILL:
                 cluster[1].kill()
-                stack.callback(SshSocket(cluster[1].state).path.unlink)
                 cluster.wait_leader(but=cluster[1])
             output = shell(script).stdout
             if expected not in output:
