@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import json
 import multiprocessing
+import os
 import time
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator
@@ -32,6 +33,7 @@ from tools.harness.figures import interleaved, median, memory_mib, new_samples, 
 from tools.harness.fixtures import connect, new_cluster, start_peer
 
 QUICK = "--rounds 1 --seconds 0.3 --watches 30"
+PARTS = ("requests", "watches")
 CLIENTS = (1, 16, 128)
 VALUE = bytes(100)
 
@@ -39,6 +41,7 @@ VALUE = bytes(100)
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=3, help="whose median is reported")
     parser.add_argument("--seconds", type=float, default=3, help="for each figure of a round")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="only these")
     parser.add_argument("--watches", type=int, default=10_000)
 
 
@@ -135,6 +138,7 @@ def _serve_nothing(address: str) -> None:
         await server.start()
         await server.wait_for_termination()
 
+    os.setsid()  # like the other servers: the scheduler shares a busy CPU out among sessions
     asyncio.run(serve())
 
 
@@ -151,10 +155,12 @@ def run(arguments: argparse.Namespace) -> None:
         node.options = f"etcd={server.address}"
     cluster.start()
     assert wait_for(lambda: all(server.answers() for server in servers), 120)
-    speeds = asyncio.run(_measure(systems, arguments.rounds, arguments.seconds))
-    print_table("median", speeds)
-    costs = _watch_costs(cluster, systems["aspenfs"], arguments)
-    print_table(f"{arguments.watches:,} watches", costs)
+    speeds, costs = {}, {}
+    if "requests" in arguments.parts:
+        print_table("median", speeds := asyncio.run(_measure(systems, arguments.rounds, arguments.seconds)))
+    if "watches" in arguments.parts:
+        costs = _watch_costs(cluster, systems["aspenfs"], arguments)
+        print_table(f"{arguments.watches:,} watches", costs)
     save(arguments, speeds | costs)
 
 

@@ -128,11 +128,18 @@ class _Methods:
     async def watch(self, call: Call) -> ItemSubscription:
         """Sends the current revision, and then items like those of `kv.watch` with progress.
 
+        Without `progress`, only a compaction is reported, so that the watch can always be resumed.
+
         An event is a pair: the new row, and with `previous` the replaced one, else an empty list.
         """
         revision = await self._committed()
         await call.item(revision)
-        source = _Events(self._store, *key_range(call.params), previous=call.params["previous"])
+        source = _Events(
+            self._store,
+            *key_range(call.params),
+            previous=call.params["previous"],
+            progress=call.params["progress"],
+        )
         return ItemSubscription(source, (call.params["from_revision"] or revision + 1, 0))
 
     async def unchanged(self, call: Call) -> int:
@@ -198,9 +205,9 @@ class _Methods:
 class _Events(KeyChanges):
     """Produces the items of one `etcd.watch`."""
 
-    def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool) -> None:
-        super().__init__(store, start, end, reports=True)
-        self._previous, self.selection = previous, ("etcd", start, end, previous)
+    def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool) -> None:
+        super().__init__(store, start, end, reports=True, is_periodic=progress)
+        self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
         self._consensus = store.consensus
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:

@@ -182,7 +182,8 @@ class _Watch:
 
     def start(self) -> None:
         self._events = []
-        params = {**self._keys, "from_revision": self.position + 1, "previous": self._request.prev_kv}
+        options = {"previous": self._request.prev_kv, "progress": self._request.progress_notify}
+        params = {**self._keys, "from_revision": self.position + 1, **options}
         self.stop = self._stream.link.start_watch("etcd.watch", params, self._receive)
 
     async def skip_unchanged(self) -> None:

@@ -8,7 +8,7 @@ pages.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from itertools import chain, islice
 from typing import Any, TypeVar
 
@@ -419,11 +419,14 @@ class KeyMethods:
 
 class KeyChanges:
     """Produces the items of one `kv.watch`. With `reports`, it also produces items that only report
-    progress.
+    progress: at each compaction, and unless `is_periodic` is false, from time to time.
     """
 
-    def __init__(self, store: Store, start: bytes, end: bytes, *, reports: bool) -> None:
+    def __init__(
+        self, store: Store, start: bytes, end: bytes, *, reports: bool, is_periodic: bool = True
+    ) -> None:
         self._store, self._range, self._reports = store, (start, end), reports
+        self._is_periodic = is_periodic
         self.selection: Hashable = start, end, reports
 
     async def wait(self, position: Cursor) -> Cursor:
@@ -433,7 +436,7 @@ class KeyChanges:
             if not self._reports:
                 return (await anext(batches)).revision, 0
             while batches.next_revision == position[0]:
-                with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
+                with trio.move_on_after(CONTROL_PROGRESS_SECONDS) if self._is_periodic else nullcontext():
                     if batch := await batches.next_or_compaction():
                         return batch.revision, 0
             return batches.next_revision, 0
