@@ -1,5 +1,6 @@
 """The web page that searches the files of a commit for a text, by `git grep`."""
 
+from collections.abc import Hashable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -8,6 +9,7 @@ from aspenfs.features.forge.web.pages.files import location_values
 from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit
 from aspenfs.features.site.web.visit import WebPage
 from aspenfs.limits import MIB
+from aspenfs.lru import Lru
 
 SEARCH_S: Final = 10
 FOUND_LINES_MAX: Final = 500
@@ -15,6 +17,7 @@ FOUND_BYTES_MAX: Final = MIB
 TEXT_CHARS_MAX: Final = 200
 # With threads, git writes each file's lines at once, so they are not lost when the time is up.
 _GREP: Final = ("grep", "--threads=2", "--fixed-strings", "-I", "--line-number", "--null")
+_results: Final = Lru[Hashable, dict[str, Any]].of_bytes(8 * MIB)  # for the way back from a match
 
 
 class _Enough(Exception):
@@ -47,6 +50,9 @@ async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, 
 
     case = [] if place.visit.query.get("case") else ["--ignore-case"]
     arguments: list[str | bytes] = [*_GREP, *case, "-e", text.encode(), at.commit.id, "--", at.path or b"."]
+    key = place.repository.cache_key, *arguments
+    if known := _results.get(key):
+        return known
     try:
         with suppress(_Enough):
             code, stderr = await place.git.scan(place.repository, arguments, keep, SEARCH_S)
@@ -55,4 +61,5 @@ async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, 
             cut = ""
     except errors.Busy:
         cut = "time"
-    return {"output": bytes(kept), "cut": cut, "lines_max": FOUND_LINES_MAX, "time_s": SEARCH_S}
+    found = {"output": bytes(kept), "cut": cut, "lines_max": FOUND_LINES_MAX, "time_s": SEARCH_S}
+    return found if cut == "time" else _results.keep(key, found, len(kept) + len(at.path) + 1000)
