@@ -263,6 +263,7 @@ def test_every_entry_of_a_directory_opens_and_names_stay_text(site: Site) -> Non
     assert names[:4] == ["guides", "odd.git", "src", MARKUP]
     pages = {name: site.ann.get(home.link(name)) for name in names}
     assert pages["caf\\xe9 #?%41 .txt"].text("#L1/td") == "café"
+    assert site.ann.get(pages["caf\\xe9 #?%41 .txt"].link("Windows-1251")).text("#L1/td") == "caf\u0439"
     assert pages[MARKUP].text("#L1/td") == MARKUP * 20
     assert "too large" in pages["large.bin"].text()
     assert "1" * 40 in pages["module"].text()
@@ -491,6 +492,10 @@ def test_pages_fit_a_phone(site: Site, browser: Browser) -> None:
     for address in (DEMO, f"{DEMO}/-/commit/main~1", f"{DEMO}/-/blame/main/logo.svg", "/cluster"):
         browser.open(site.url + address)
         assert browser.evaluate("document.documentElement.scrollWidth") == 360, address
+    assert browser.evaluate("document.querySelector('.top').offsetHeight") < 60
+    assert "Sign out" not in browser.text(".top")
+    browser.type(".opener", ENTER)
+    assert "Sign out" in browser.text("#site-menu")
     browser.emulate(1280)
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from markupsafe import Markup
 
-_PIECE: Final = re.compile(r"<[^>]*>|&[^;]*;|\w+|\s+|.")
+_PIECE: Final = re.compile(r"<[^>]*>|&[^;]*;|\w+| {4}|.")
 _WORDS_MAX: Final = 400  # that are compared in a line, in quadratic time; more get one mark
 _SKIPPED_MAX: Final = 16  # lines that are passed over in search of a better partner
 _COMMON_MIN: Final = 0.4  # share of two lines' characters; lines with less in common get no marks

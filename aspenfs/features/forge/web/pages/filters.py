@@ -18,19 +18,28 @@ from aspenfs.features.site.web.markup import CpuBudget, highlight, revealed
 
 DIFF_LINES_MAX: Final = 20_000
 _UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_ENCODINGS: Final = (
+    "Windows-1252", "Windows-1250", "Windows-1251", "KOI8-R", "Shift_JIS", "EUC-JP", "GB18030", "Big5",
+    "EUC-KR",
+)  # fmt: skip
 _HUNK: Final = re.compile(rb"@@ -(\d+)(?:,\d+)? \+(\d+)")
 _FOUND: Final = re.compile(rb"[0-9a-f]{40}:([^\0]*)\0(\d+)\0(.*)\n?")
 _FOUND_CHARS_MAX: Final = 300  # of a line that a search has found
 _MODES: Final = {b"100644": "file", b"100755": "executable", b"120000": "link", b"160000": "submodule"}
 
 
-def decoded(content: bytes | None) -> str | None:
-    """Decodes a file for display, or returns None if it is binary. Invalid UTF-8 is read as Windows-1252."""
+def decoded(content: bytes | None, encoding: str = "") -> str | None:
+    """Decodes a file for display, or returns None if it is binary. Invalid UTF-8 is read as `encoding`."""
     if content is not None and content.startswith(_UTF16_MARKS):
         content = content.decode("utf-16", "replace").encode()
     if content is None or b"\0" in content[:8000]:  # as git decides
         return None
-    return _lenient(content.removeprefix(codecs.BOM_UTF8))
+    return _lenient(content.removeprefix(codecs.BOM_UTF8), encoding)
+
+
+def encodings(wanted: str) -> tuple[str, Sequence[str]]:
+    """Returns the encoding that is used if a reader wants this one, and all that can be chosen."""
+    return wanted if wanted in _ENCODINGS else _ENCODINGS[0], _ENCODINGS
 
 
 def is_guessed(content: bytes) -> bool:
@@ -46,8 +55,8 @@ def _is_utf8(data: bytes) -> bool:
     return True
 
 
-def _lenient(data: bytes) -> str:
-    return data.decode("utf-8" if _is_utf8(data) else "cp1252", "replace")
+def _lenient(data: bytes, encoding: str = "") -> str:
+    return data.decode("utf-8" if _is_utf8(data) else encodings(encoding)[0], "replace")
 
 
 class DiffRow(NamedTuple):
@@ -220,6 +229,7 @@ def matches(
 FILTERS: Final = {
     "decoded": decoded,
     "diff_files": diff_files,
+    "encodings": encodings,
     "is_guessed": is_guessed,
     "matches": matches,
     "shell": shlex.quote,
