@@ -1,4 +1,4 @@
-"""The pointer that git stores in place of a large file (git-lfs, docs/spec.md), and how to find pointers in
+"""The pointer that git stores in place of a large file (git-lfs, spec.md), and how to find pointers in
 the output of `git cat-file`.
 """
 

@@ -1,4 +1,4 @@
-"""`git-lfs-transfer`: objects and locks of Git LFS over SSH alone (git-lfs, docs/proposals/ssh_adapter.md).
+"""`git-lfs-transfer`: objects and locks of Git LFS over SSH alone (git-lfs, ssh_adapter.md).
 
 A message is a line, arguments `key=value`, after a delimiter more lines or an object's bytes, and a flush.
 The rules and the statuses are those of the HTTP API in `web/smart/lfs.py`.
