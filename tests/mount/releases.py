@@ -21,6 +21,8 @@ class Release:
         self.path = Path(tempfile.mkdtemp(prefix="aspen-release-"))
         with zipfile.ZipFile(COMPAT / wheel) as archive:
             archive.extractall(self.path)
+        # The installed script `aspen` is that of the code under test, and imports this module.
+        (self.path / "aspenfs/cli/start.py").write_text("from aspenfs.cli.aspen import main\n")
         compileall.compile_dir(self.path, quiet=1)
 
     def used_by(self, node: Mount) -> None:
