@@ -155,13 +155,14 @@ class Client:
     def follow(self, prefix: Data) -> Generator[dict[bytes, bytes], None, None]:
         """Yields the values of all keys that begin with `prefix`: now, and after each change.
 
-        It waits through restarts and outages, and reads the keys again if the history is gone.
+        It waits through restarts and outages, and reads the keys again if the history is gone or the
+        user's rights have changed. Raises AccessDenied if the user cannot list the directory of `prefix`.
         """
         return self._pool.stream(
             lambda connection: (
                 {key: one.value or b"" for key, one in records.items()}
                 for records in follow_records(
-                    connection, to_bytes(prefix), is_patient=connection.has_answered
+                    connection, to_bytes(prefix), is_patient=connection.has_answered, tracks_rights=True
                 )
             )
         )

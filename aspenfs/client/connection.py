@@ -274,19 +274,28 @@ class ControlClient:
                     return {"revision": revision, "more": True, "snapshot": True}
 
     def watch(
-        self, start: bytes, end: bytes, *, from_revision: int = 0, progress: bool = True
+        self,
+        start: bytes,
+        end: bytes,
+        *,
+        from_revision: int = 0,
+        progress: bool = True,
+        tracks_rights: bool = False,
     ) -> Iterator[tuple[int, list[KeyEvent]]]:
         """Yields (revision, events) for the keys in [start, end), forever. The first pair has no events and
         gives the starting revision.
 
         Once started, the watch survives restarts and outages and never skips a revision; it raises Compacted
         if it would have to. Without `progress` the daemon sends nothing while the keys are unchanged, so an
-        idle watch can also get Compacted when it resumes.
+        idle watch can also get Compacted when it resumes. With `tracks_rights` it also gets Compacted when
+        its user may have gained or lost sight of a key without an event.
         """
         following, begun = from_revision, False
         while True:
             events: list[KeyEvent] = []
             params = {"start": start, "end": end, "from_revision": following, "progress": progress}
+            if tracks_rights:
+                params["tracks_rights"] = True
             try:
                 for item in self._exchange("kv.watch", params, patient=True):
                     events += [

@@ -124,22 +124,26 @@ def delete_in_steps(write: Callable[..., ControlResponse], prefix: bytes) -> Ite
 
 
 def follow_records(
-    client: ControlClient, prefix: bytes, *, is_patient: bool = False
+    client: ControlClient, prefix: bytes, *, is_patient: bool = False, tracks_rights: bool = False
 ) -> Iterator[dict[bytes, KeyRecord]]:
     """Yields the records below `prefix` by key, now and after each change, for ever. It changes the same
     dictionary again.
 
-    It waits through outages after its first result, and with `is_patient` from the start.
+    It waits through outages after its first result, and with `is_patient` from the start. With
+    `tracks_rights` it also reads the keys again when a mode or an owner changes which of them the user sees.
     """
-    end = prefix_end(prefix)
+    end, records = prefix_end(prefix), None
     while True:
         try:
             revision = client.call("kv.range", start=prefix, end=end, limit=1).result["revision"]
-            records = {one.key: one for one in client.range(prefix, end, revision=revision)}
+            former, records = records, {one.key: one for one in client.range(prefix, end, revision=revision)}
             is_patient = True
-            yield records
+            if records != former:
+                yield records
             # Progress would wake every follower; reading the keys again after Compacted is cheaper.
-            for _, events in client.watch(prefix, end, from_revision=revision + 1, progress=False):
+            for _, events in client.watch(
+                prefix, end, from_revision=revision + 1, progress=False, tracks_rights=tracks_rights
+            ):
                 for key, changed in events:
                     if changed is None:
                         records.pop(key, None)

@@ -6,8 +6,8 @@ page would reveal their names to a search by halving the range.
 """
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -179,10 +179,14 @@ class _UserKeys:
     async def watch(self, call: Call) -> Any:
         begin = rpc.int_param(call.params, "from_revision", 0)
         reports = rpc.param(call.params, "progress", bool, False)
+        tracks_rights = rpc.param(call.params, "tracks_rights", bool, False)
+        if reports and tracks_rights:
+            raise errors.InvalidArgument("a watch has progress or tracks_rights, not both")
         access = await self._open_range(call)
         begin = begin or await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
-        return ItemSubscription(_ReadableChanges(self._rights, call, access, reports=reports), (begin, 0))
+        changes = _ReadableChanges(self._rights, call, access, reports=reports, tracks_rights=tracks_rights)
+        return ItemSubscription(changes, (begin, 0))
 
 
 def _answers(operation: Operation, response: object) -> bool:
@@ -193,25 +197,55 @@ def _answers(operation: Operation, response: object) -> bool:
 
 
 class _ReadableChanges:
-    """Produces the items of one user's `kv.watch`. A position counts the hidden events of a revision too."""
+    """Produces the items of one user's `kv.watch`. A position counts the hidden events of a revision too.
+
+    With `tracks_rights` it raises Compacted when the user gains or loses sight of keys without an event, so
+    that the client lists them again.
+    """
 
     def __init__(
-        self, rights: KeyRights, call: Call, access: Callable[[], UserAccess], *, reports: bool
+        self,
+        rights: KeyRights,
+        call: Call,
+        access: Callable[[], UserAccess],
+        *,
+        reports: bool,
+        tracks_rights: bool,
     ) -> None:
         self._store, self._range = rights.space.store, rpc.key_range(call.params)
         self._access, self._reports, self._wait_turn = access, reports, call.wait_room
-        self.selection: tuple[LocalUser, bytes, bytes, bool] = (call.user, *self._range, reports)
+        self._rights, self._tracks_rights = rights, tracks_rights
+        self.selection: Hashable = (call.user, *self._range, reports, tracks_rights)
+
+    def _check_directories(self, first: int) -> None:
+        if not self._tracks_rights:
+            return
+        judge, (start, end) = self._access(), self._range
+        for revision, prefix in self._rights.changes_from(first):
+            overlaps = KEYS + prefix < end and start < types.prefix_end(KEYS + prefix)
+            if overlaps and judge.is_affected(prefix, revision):
+                raise errors.Compacted(revision + 1)
+
+    def _shows(self, judge: UserAccess, event: types.Event, revision: int) -> bool:
+        if judge.sees(event, revision):
+            return True
+        if self._tracks_rights and judge.saw(event, revision):
+            raise errors.Compacted(revision + 1)
+        return False
 
     async def wait(self, position: Cursor) -> Cursor:
         if position[1]:
             return position
+        unchecked = position[0]
+        listening = self._rights.listening if self._tracks_rights else nullcontext
         async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
             while True:
                 # Progress is reported by the clock, so that it does not tell of hidden changes.
                 due_s = trio.current_time() + (CONTROL_PROGRESS_SECONDS if self._reports else float("inf"))
                 while trio.current_time() < due_s:
-                    batch = None
-                    with trio.move_on_at(due_s):
+                    self._check_directories(unchecked)
+                    batch, unchecked = None, self._store.revision + 1
+                    with trio.move_on_at(due_s) as scope, listening(scope.cancel):
                         batch = await batches.next_or_compaction()
                     if batch is None:
                         break
@@ -225,7 +259,7 @@ class _ReadableChanges:
             await self._wait_turn()
             judge = self._access()
             for number, event in enumerate(batch.events[first : first + _EVENTS_PER_TURN], first):
-                if judge.sees(event, batch.revision):
+                if self._shows(judge, event, batch.revision):
                     return number
         return None
 
@@ -233,12 +267,13 @@ class _ReadableChanges:
         return self._items(*position)
 
     def _items(self, first: int, passed: int) -> Iterator[tuple[object, Cursor]]:
+        self._check_directories(first)
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
         judge, is_quiet, judged = self._access(), True, 0
         while judged < _EVENTS_PER_TURN and (batch := batches.poll()) is not None:
             revision, events = batch
             part = list(islice(enumerate(events), passed, passed + _EVENTS_PER_TURN))
-            shown = [(number, event) for number, event in part if judge.sees(event, revision)]
+            shown = [(number, event) for number, event in part if self._shows(judge, event, revision)]
             judged += len(part)
             is_rest, sent = passed + len(part) == len(events), 0
             # A revision that was begun must end, also if the rest of it is hidden.

@@ -8,7 +8,9 @@ no ACLs. See docs/dev/design/control-socket.md, "The users' socket".
 import os
 import stat
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import takewhile
 from typing import Final
 
 from aspenfs import errors
@@ -34,7 +36,8 @@ class KeyRights:
     def __init__(self, space: KeySpace, view: MountView) -> None:
         self.space, self.view = space, view
         self._former: dict[bytes, deque[tuple[int, Record | None]]] = {}  # marker, and its end's revision
-        self._order = deque[bytes]()
+        self._order = deque[tuple[int, bytes]]()  # revision and prefix of each change
+        self._listeners: set[Callable[[], None]] = set()
         self._known_from = space.store.revision
         space.store.observe(self._observe, (MARKERS,))
 
@@ -43,6 +46,28 @@ class KeyRights:
         self._former.clear()
         self._order.clear()
         self._known_from = self.space.store.revision
+        self._notify()
+
+    @contextmanager
+    def listening(self, listener: Callable[[], None]) -> Iterator[None]:
+        """Calls `listener` if the mode or owner of a directory changes during the block."""
+        self._listeners.add(listener)
+        try:
+            yield
+        finally:
+            self._listeners.discard(listener)
+
+    def _notify(self) -> None:
+        while self._listeners:
+            self._listeners.pop()()
+
+    def changes_from(self, first: int) -> Iterator[tuple[int, bytes]]:
+        """Yields revision and prefix of the changes of directories from revision `first` on, the newest
+        first. Raises Compacted if they are not all known.
+        """
+        if first <= self._known_from:
+            raise errors.Compacted(self._known_from + 1)
+        return takewhile(lambda change: change[0] >= first, reversed(self._order))
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for key, record, previous in events:
@@ -54,9 +79,11 @@ class KeyRights:
                     kept = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
                     previous = previous._replace(attributes=kept)
                 self._former.setdefault(prefix, deque()).append((revision, previous))
-                self._order.append(prefix)
+                self._order.append((revision, prefix))
+                if self.ownership(record) != self.ownership(previous):
+                    self._notify()
         while len(self._order) > CHANGES_MAX:
-            former = self._former[prefix := self._order.popleft()]
+            former = self._former[prefix := self._order.popleft()[1]]
             self._known_from = max(self._known_from, former.popleft()[0])
             if not former:
                 del self._former[prefix]
@@ -125,6 +152,25 @@ class UserAccess:
         if record is not None:
             return self.reads(key[len(KEYS) :], record.attributes, revision)
         return previous is not None and self.reads(key[len(KEYS) :], previous.attributes, revision - 1)
+
+    def saw(self, event: Event, revision: int) -> bool:
+        """Whether the user could read the version that an event has replaced, while it was the newest."""
+        key, _, previous = event
+        return (
+            previous is not None
+            and self._view.allows(self._user, os.R_OK, self.file(previous.attributes))
+            and self.finds(key[len(KEYS) :], revision - 1)
+        )
+
+    def is_affected(self, prefix: bytes, revision: int) -> bool:
+        """Whether `revision` has opened or closed a directory for the user, who can reach its parent."""
+        rights, wanted = self._rights, self._wanted(prefix)
+        before, after = (
+            self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, one)))
+            for one in (revision - 1, revision)
+        )
+        parents = [b"", *(level.directory for level in levels(prefix))][:-1]
+        return before != after and all(self._allows(one, self._wanted(one), 0) for one in parents)
 
     def require_range(self, start: bytes) -> None:
         """Raises AccessDenied unless the user may list the directory, or read the one key, that the request
