@@ -8,6 +8,7 @@ claim in a program, and `aspen lock` has a runner that handles signals too.
 import contextlib
 import math
 import os
+import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -156,6 +157,14 @@ class LockClaim:
                 self._is_granted = True
                 client.txn([], [Op.put(self.key, self._value, lease=self.lease)])
                 return
+            except errors.AccessDenied as error:
+                if not self._is_granted:
+                    raise
+                directory = shlex.quote(f"MOUNT/kv/{self._prefix[:-1].decode(errors='backslashreplace')}")
+                raise errors.AccessDenied(
+                    f"{error}: it needs a directory that it can write, "
+                    f"as after root's `install -d -o {os.geteuid()} {directory}`"
+                ) from None
             except _PASSING_AT_ENTRY:
                 if not client.has_answered or now_s() > deadline_s:
                     raise

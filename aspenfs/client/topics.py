@@ -5,6 +5,7 @@ Messages have their wire form (docs/dev/design/topics.md). `Topic` in `api.py` i
 
 import os
 import re
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -113,8 +114,14 @@ class TopicClient:
     def open_group(self, group: str) -> dict[str, Any]:
         """Returns the description of a group, which it creates if it is missing."""
         if group not in self.call("show").result["groups"]:
-            with suppress(errors.AlreadyExists):
-                self.call("create_group", group=group)
+            try:
+                with suppress(errors.AlreadyExists):
+                    self.call("create_group", group=group)
+            except errors.AccessDenied:
+                raise errors.AccessDenied(
+                    f"topic {self.topic} has no group {group!r}, and only root and the daemon's user can "
+                    f"make one: `aspen topic group create {self.topic} {shlex.quote(group)}`"
+                ) from None
         return dict(self.call("groups", group=group).items[0])
 
 

@@ -2,19 +2,23 @@
 
 import itertools
 import os
+import queue
 import re
 import select
 import signal
 import socket
 import struct
 import subprocess
+import threading
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from aspenfs import errors
+from aspenfs.client import Client
 from aspenfs.client.connection import ControlClient
+from aspenfs.client.keys import follow_records
 from aspenfs.control import protocol, shares
 from aspenfs.features.kv.service.user_leases import NO_LEASE, USER_LEASES_MAX
 from aspenfs.host.paths import choose_socket, users_socket
@@ -196,6 +200,45 @@ def test_watches_and_history_show_nothing_closed_even_after_its_removal(mount):
             ("kv.write", "kv/w/b/0"), ("kv.write", "kv/w/b/2"), ("kv.delete", "kv/w/b/0")
         ]  # fmt: skip
         user.close()
+
+
+def test_follower_has_what_its_user_can_list_after_each_change_of_rights(mount):
+    directory, seen = mount.mountpoint / "kv" / "followed", queue.SimpleQueue()
+    make(directory, 0o755)
+    make(directory / "key", 0o644, b"v")
+    make(directory / "inner", 0o700)
+    make(directory / "inner" / "key", 0o644, b"v")
+
+    def follow():
+        try:
+            for records in follow_records(client, b"followed/", tracks_rights=True):
+                seen.put(sorted(key.removeprefix(b"followed/") for key in records))
+        except errors.AspenError as error:
+            seen.put(type(error))
+
+    with connect(mount, NOBODY) as client:
+        threading.Thread(target=follow, daemon=True).start()
+        assert seen.get(timeout=20) == [b"key"]
+        for name, mode, wanted in [
+            ("inner", 0o755, [b"inner/key", b"key"]),
+            ("key", 0o600, [b"inner/key"]),
+            ("inner", 0o711, []),
+            ("key", 0o644, [b"key"]),
+            ("", 0o700, errors.AccessDenied),
+        ]:
+            (directory / name).chmod(mode)
+            assert seen.get(timeout=20) == wanted, (name, mode)
+
+
+def test_refusals_of_locks_and_topics_name_the_remedy(mount):
+    (mount.mountpoint / "topics" / "closed").mkdir()
+    with acting_as(NOBODY), Client(str(mount.state)) as aspen:
+        with pytest.raises(errors.AccessDenied, match=r"install -d -o 65534 MOUNT/kv/locks/a/b`"):
+            aspen.lock("a/b")
+        with pytest.raises(errors.AccessDenied, match="aspen topic set closed --publisher"):
+            aspen.topic("closed").publish("x")
+        with pytest.raises(errors.AccessDenied, match=r"no group 'g'.*aspen topic group create closed g"):
+            next(aspen.topic("closed").consume("g"))
 
 
 def test_transactions_make_keys_of_the_user_and_run_once(mount):

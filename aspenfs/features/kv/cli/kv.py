@@ -6,14 +6,17 @@ The other commands are in `txn.py`, `watch.py` and `lease.py`.
 
 import binascii
 import os
+import re
 import sys
 from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any, TypeVar
 
 import click
 
+from aspenfs import errors
 from aspenfs.client.connection import ControlClient, KeyRecord
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
@@ -46,6 +49,12 @@ class _Number(click.IntRange):
     """
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and re.fullmatch("(?=.*[a-f])[0-9a-f]{12,16}", value):
+            self.fail(
+                f"it must be decimal; for this id of etcdctl, which is hexadecimal, give {int(value, 16)}",
+                param,
+                ctx,
+            )
         number = super().convert(value, param, ctx)
         if number > NUMBER_MAX:
             self.fail(f"it is too large: the most is {NUMBER_MAX}", param, ctx)
@@ -112,20 +121,34 @@ def key_bytes(argument: str, as_base64: bool) -> bytes:
 
 
 def _warn_of_leftovers(key: bytes) -> None:
-    """Warns if a key has a carriage return or byte order mark, as from a list saved on Windows. They may be
-    intended, so they stay.
+    """Warns if a key has a carriage return or byte order mark, as from a list saved on Windows, or the path
+    of a mount before it. They may be intended, so they stay.
     """
+    mend = "dos2unix mends a file of such keys"
+    mountpoint, _, below = key.partition(b"/kv/")
     if key.endswith(b"\r"):
-        leftover = "ends in a carriage return"
+        leftover = f"ends in a carriage return; {mend}"
     elif key.startswith(BOM_UTF8):
-        leftover = "begins with a byte-order mark"
+        leftover = f"begins with a byte-order mark; {mend}"
+    elif below and mountpoint.startswith(b"/") and os.path.ismount(mountpoint):
+        leftover = f"is taken as it is; the file at that path has the key {escape_bytes(below)}"
     else:
         return
     context = click.get_current_context(silent=True)
     if context is None or not context.find_root().meta.get("json"):
-        click.echo(
-            f"aspen: the key {escape_bytes(key)} {leftover}; dos2unix mends a file of such keys", err=True
-        )
+        click.echo(f"aspen: the key {escape_bytes(key)} {leftover}", err=True)
+
+
+def _advice_for_missing(client: ControlClient, key: bytes) -> str:
+    """Returns advice that names what may have been meant: a key with another beginning, or a directory."""
+    bare, directory = key.lstrip(b"/"), key.rstrip(b"/") + b"/"
+    with suppress(errors.AspenError):
+        for other in (bare, bare.removeprefix(b"kv/"), b"/" + bare):
+            if other and other != key and client.get(other) is not None:
+                return f"there is the key {escape_bytes(other)}"
+        if list(client.range(directory, prefix_end(directory), limit=1, keys_only=True)):
+            return f"`aspen kv ls {escape_bytes(directory)}` lists the keys below it"
+    return "`aspen kv ls PREFIX` lists keys"
 
 
 def value_bytes(argument: str | None, file: str | None) -> bytes:
@@ -197,7 +220,7 @@ def get(
             at = f" at revision {revision}" if revision else ""
             raise Failure(
                 f"{escape_bytes(name)}: no such key{at}",
-                advice="`aspen kv ls PREFIX` lists keys",
+                advice=_advice_for_missing(client, name),
                 name="NotFound",
             )
         value = record.value or b""

@@ -187,7 +187,10 @@ class TopicsTree(Tree):
         if act is None or uid in (0, self._resources.uid):
             return
         if not settings.allows(act, uid, is_member):
-            raise errors.AccessDenied(f"uid {uid} may not {act} in topic {place.topic}")
+            raise errors.AccessDenied(
+                f"uid {uid} may not {act} in topic {place.topic}: root lists who may, with "
+                f"`aspen topic set {place.topic} --{'publisher' if act == 'publish' else 'consumer'} USER`"
+            )
 
     def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind) -> None:
         """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if

@@ -1,6 +1,7 @@
 """`aspen kv import` from a model of etcd's JSON gateway. `tools/stress etcd-import` uses a real etcd."""
 
 import json
+import socket
 import threading
 from base64 import b64decode, b64encode
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -159,3 +160,13 @@ def test_a_user_logs_in_again_when_the_token_expires(shell, etcd):
     assert "invalid user" in shell("kv", "import", etcd.address, *login, stdin=b"wrong", code=1).stderr
     assert "a name only" in shell("kv", "import", etcd.address, "--user", "ann:se cret", code=2).stderr
     assert imported(shell, etcd, *login, stdin=b"se cret\n") == {"imported": 300}
+
+
+def test_a_failed_connection_is_reported_in_plain_words(shell, etcd, monkeypatch):
+    monkeypatch.setattr(source, "_RETRIES", source._RETRIES.new(total=0))
+    monkeypatch.setattr(Gateway, "handle", lambda self: self.wfile.write(b"HTTP/1.1 400 Bad Request\r\n\r\n"))
+    assert "http://" in shell("kv", "import", etcd.address.replace("http", "https"), code=1).stderr
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        address = f"http://127.0.0.1:{unused.getsockname()[1]}"
+        assert f"{address}: Connection refused" in shell("kv", "import", address, code=1).stderr

@@ -108,6 +108,25 @@ def test_a_missing_key_is_exit_code_1_with_its_name(shell: Shell) -> None:
     assert "no/such: no such key" in result.stderr
 
 
+def test_a_path_in_place_of_a_key_is_pointed_out(shell: Shell) -> None:
+    shell("kv", "txn", stdin=b"then put app/a 1\nthen put /etcd/b 2\n")
+    for typed, advice in [
+        ("/app/a", "there is the key app/a"),
+        ("kv/app/a", "there is the key app/a"),
+        ("etcd/b", "there is the key /etcd/b"),
+        ("app", "`aspen kv ls app/`"),
+        ("app/", "`aspen kv ls app/`"),
+        ("ap", "`aspen kv ls PREFIX`"),
+    ]:
+        assert advice in shell("kv", "get", typed, code=MISSING).stderr
+    assert "has the key app/a" in shell("kv", "put", "/proc/kv/app/a", "v").stderr  # any mountpoint
+    assert not shell("kv", "put", "/registry/kv/app/a", "v").stderr
+
+
+def test_a_lease_as_etcdctl_prints_it_is_refused_with_its_number(shell: Shell) -> None:
+    assert "hexadecimal, give 255" in shell("kv", "lease", "revoke", "00000000000000ff", code=USAGE).stderr
+
+
 def test_an_old_revision_is_readable(shell: Shell) -> None:
     first = shell.json("kv", "put", "k", "old", "--json")[0]["revision"]
     shell("kv", "put", "k", "new")

@@ -119,6 +119,18 @@ class SourceEtcd:
             self._token = self._post("auth/authenticate", {"name": name, "password": password})["token"]
         return self._post("kv/range", request)
 
+    def _unreachable(self, cause: Exception) -> Failure:
+        text = str(getattr(cause.__cause__, "strerror", None) or cause)
+        if "CERTIFICATE_VERIFY_FAILED" in text:
+            advice = "give etcd's CA with --ca, and an address that its certificate names"
+        elif isinstance(cause, urllib3.exceptions.NewConnectionError | urllib3.exceptions.TimeoutError):
+            advice = "give one of etcd's --listen-client-urls"
+        elif self.address.startswith("https:"):
+            advice = "an etcd without TLS needs http://, and one that checks its clients needs --cert"
+        else:
+            advice = "an etcd with TLS needs https://"
+        return Failure(f"{self.address}: {text}", advice=advice, name="Unreachable")
+
     def _post(self, path: str, request: Any) -> Any:
         try:
             answer = self._pool.urlopen(
@@ -134,8 +146,7 @@ class SourceEtcd:
             )
             data = answer.read(ANSWER_BYTES_MAX + 1)
         except urllib3.exceptions.HTTPError as error:
-            cause = getattr(error, "reason", None) or error
-            raise Failure(f"{self.address}: {cause}", name="Unreachable") from None
+            raise self._unreachable(getattr(error, "reason", None) or error) from None
         if len(data) > ANSWER_BYTES_MAX:
             answer.close()
             raise errors.TooLarge(f"{self.address} sends more than {ANSWER_BYTES_MAX} bytes for one key")
