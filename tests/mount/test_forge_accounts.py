@@ -82,6 +82,15 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
             ann = browse(server)
             ann.submit(ann.get("/sign-in"), "Sign in with a token", token=token)
             ann.submit(ann.get(f"/forge/team/app/-/patches/{number}"), "merge", method=method)
+        server.git(work, "checkout", "-b", "topic", "main")
+        (work / "latin").write_bytes(b"caf\xe9\n")
+        server.git(work, "add", "latin")
+        commit(work, "third", "1\n")
+        server.git(work, "push", url, "topic")
+        assert host.aspen("patch", "create", "team/app", "topic") == b"3\n"
+        assert b"\n+caf\xe9\n" in host.aspen("patch", "diff", "team/app", "3")
+        stale = host.run(BIN / "aspen", "patch", "merge", "team/app", "3", "--head", "0" * 7, check=False)
+        assert (stale.returncode, b"read it again" in stale.stderr) == (3, True)
         assert "personal token does not open" in ann.get("/account").text()
         server.git(work, "fetch", url, "main")
         log = server.git(work, "log", "-2", "--first-parent", "--format=%an|%cn <%ce>", "FETCH_HEAD").split(
@@ -111,6 +120,7 @@ def test_a_local_user_needs_no_login(server):
     assert nobody("forge", "create", "nobody/a").stdout == f"{server.mount.mountpoint}/forge/nobody/a.git\n"
     assert "create and sudo" in nobody("forge", "create", "a").stderr
     assert 'admins = ["nobody"]' in nobody("forge", "policy", "nobody/a").stdout
+    assert json.loads(nobody("issue", "create", "nobody/a", "Mine", "--json").stdout)["author"] == "nobody"
     token = nobody("account", "token", "create", "t", "--read", "nobody/*").stdout.strip()
     server.git(server.mount.base, "ls-remote", server.url("nobody/a", token))
     assert (

@@ -13,8 +13,9 @@ from click.shell_completion import CompletionItem
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlResponse
-from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.options import GlobalOptions, completion_client, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
+from aspenfs.features.forge.cli import transport
 from aspenfs.limits import MIB
 from aspenfs.text import decode_text
 
@@ -22,6 +23,7 @@ FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in
 GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
 NUMBER: Final = click.IntRange(1, 2**32 - 1)
 _NOT_UTF8: Final = re.compile("[\udc80-\udcff]")  # as Python keeps such bytes of a command line
+_PRIVILEGED: Final = ("checks", "policy", "reflog")  # methods that only the control socket has
 Callback = Callable[..., None]
 
 
@@ -38,17 +40,18 @@ class TrackerClient:
     kind: str
 
     def ask(self, method: str, /, *, wait_s: float = 0, **params: Any) -> ControlResponse:
-        """Calls a tracker method of the daemon. It never retries, because that could open a second issue."""
-        items: list[Any] = []
-        params |= {"name": self.name, "user": self.user, "kind": self.kind}
+        """Calls a tracker method of the daemon, or at the address of the user's login. Raises Failure."""
+        params |= {"name": self.name or None, "user": self.user or None, "kind": self.kind or None}
         for name, value in params.items():
             if _NOT_UTF8.search("".join(value) if isinstance(value, (str, tuple)) else ""):
                 raise Failure(f"{name}: is not UTF-8", advice="check the terminal's encoding")
-        with failures(), self.settings.client(timeout_s=max(wait_s, self.settings.timeout_s)) as client:
-            try:
-                return ControlResponse(client.follow(f"tracker.{method}", items.append, **params), items)
-            except errors.Stale as error:
-                raise Failure(str(error), exit_code=EXIT_COMPARE_FAILED, name="Stale") from None
+        send = transport.follow if method in _PRIVILEGED else transport.request_once
+        try:
+            return send(self.settings, f"tracker.{method}", wait_s, params)
+        except Failure as failure:
+            if failure.name != "Stale":
+                raise
+            raise Failure(failure.message, exit_code=EXIT_COMPARE_FAILED, name="Stale") from None
 
     def print(self, result: Any, text: str) -> None:
         if self.as_json:
@@ -63,7 +66,7 @@ as_user = click.option(
     metavar="USER",
     envvar="ASPEN_FORGE_USER",
     show_envvar=True,
-    help="Act as this user of the host, with that user's rights.",
+    help="Act as this user of the host, with that user's rights. For root and the daemon's user.",
 )
 
 
@@ -124,7 +127,7 @@ def _kind(context: click.Context) -> str:
 
 def _call_for_completion(context: click.Context, method: str, **params: Any) -> ControlResponse:
     try:
-        with GlobalOptions(context.find_root().params.get("state_dir"), timeout_s=2).client() as client:
+        with completion_client(context) as client:
             return client.call(method, **params)
     except (errors.AspenError, Failure):
         return ControlResponse([], [])  # a completion has no place for an error

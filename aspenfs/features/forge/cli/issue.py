@@ -10,6 +10,8 @@ from aspenfs.console.output import EXIT_CODES_HELP, local_time, print_json
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.forge.cli.client import NUMBER, TrackerClient, on_item, on_repository, safe, with_text
 
+_PAGE_ITEMS: Final = 1_000  # the most that the daemon lists for every user
+
 
 @click.command()
 @on_repository
@@ -34,9 +36,17 @@ def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
 @click.option("--search", metavar="WORDS", help="Only those with all these words in the title.")
 @click.option("--before", type=NUMBER, metavar="N", help="Only those with a lower number: the next page.")
 @click.option("--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="How many at most.")
-def list_(asking: TrackerClient, /, state: str, limit: int, **given: Any) -> None:
+def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
     """List by state, label or person, newest first."""
-    found = asking.ask("list", state=None if state == "all" else state, limit=limit + 1, **given).items
+    found: list[Any] = []
+    while wanted := min(limit + 1 - len(found), _PAGE_ITEMS):
+        page = asking.ask(
+            "list", state=None if state == "all" else state, before=before, limit=wanted, **given
+        )
+        found += page.items
+        if len(page.items) < wanted:
+            break
+        before = found[-1]["number"]
     if asking.as_json:
         print_json(found[:limit])
         return
@@ -189,5 +199,5 @@ Try:
 {EXIT_CODES_HELP}""",
 )
 def issue() -> None:
-    """The issues of a repository. Users without access to the daemon's socket have them as files, in
-    forge/REPO/issues/ of the mount."""
+    """The issues of a repository. They are also files, in forge/REPO/issues/ of the mount. On a host without
+    a node, run `aspen login` first."""

@@ -84,8 +84,8 @@ Try:
 {EXIT_CODES_HELP}""",
 )
 def patch() -> None:
-    """Commits that are proposed for a branch. Users without access to the daemon's socket have them as files,
-    in forge/REPO/patches/ of the mount."""
+    """Commits that are proposed for a branch. They are also files, in forge/REPO/patches/ of the mount. On a
+    host without a node, run `aspen login` first."""
 
 
 def _verdict(verdict: str, summary: str) -> click.Command:

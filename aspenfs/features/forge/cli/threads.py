@@ -91,7 +91,7 @@ def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
 @click.pass_obj
 def waiting(settings: GlobalOptions, /, user: str | None, as_json: bool) -> None:
     """List what waits for you in all repositories: patches to review or to mend, and what is assigned."""
-    found = TrackerClient(settings, "", user, as_json, "patch").ask("waiting").items
+    found = TrackerClient(settings, "", user, as_json, "").ask("waiting").items
     if as_json:
         print_json(found)
         return

@@ -1,9 +1,11 @@
-"""Sends the self-service methods to the address of the user's login, or else to this host's daemon."""
+"""Sends the methods for all users to the address of the user's login, or else to this host's daemon."""
 
 import os
+from binascii import a2b_base64
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
+from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import failures
 from aspenfs.features.secrets.cli.secrets import prefers_login
@@ -39,11 +41,38 @@ def request(settings: GlobalOptions, method: str, /, *, wait_s: float = 0, **par
         if (login := _login(settings)) is None:
             with _for_users(settings).client(timeout_s=timeout_s) as client:
                 return client.call(method, **params).result
-        from aspenfs.features.secrets.cli import remote
+        return _post(settings, login, timeout_s, method, params)["result"]
 
-        login = remote.renewed(login, settings.timeout_s)
-        answer = remote.send(login, timeout_s, "update", method.replace(".", "/"), params, "/api/v1")
-    return answer["data"]["result"]
+
+def request_once(
+    settings: GlobalOptions, method: str, wait_s: float, params: dict[str, Any]
+) -> ControlResponse:
+    """Calls a method of the tracker, and returns its result and items. Raises Failure.
+
+    It never retries, because that could open a second issue.
+    """
+    with failures():
+        if (login := _login(settings)) is None:
+            return follow(_for_users(settings), method, wait_s, params)
+        answer = _post(settings, login, max(wait_s, settings.timeout_s), method, params)
+    items = [a2b_base64(item["base64"]) if "base64" in item else item for item in answer["items"]]
+    return ControlResponse(answer["result"], items)
+
+
+def follow(settings: GlobalOptions, method: str, wait_s: float, params: dict[str, Any]) -> ControlResponse:
+    """Calls a method like `request_once`, but always on the socket that `settings` choose."""
+    items: list[Any] = []
+    with failures(), settings.client(timeout_s=max(wait_s, settings.timeout_s)) as client:
+        return ControlResponse(client.follow(method, items.append, **params), items)
+
+
+def _post(
+    settings: GlobalOptions, login: "SavedLogin", timeout_s: float, method: str, params: dict[str, Any]
+) -> Any:
+    from aspenfs.features.secrets.cli import remote
+
+    login = remote.renewed(login, settings.timeout_s)
+    return remote.send(login, timeout_s, "update", method.replace(".", "/"), params, "/api/v1")["data"]
 
 
 def clone_address(settings: GlobalOptions, name: str) -> str:

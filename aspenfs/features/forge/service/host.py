@@ -19,6 +19,7 @@ from aspenfs.features.forge.core.objects import loose
 from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.fsck import check_objects
+from aspenfs.features.forge.service.git_process import ConcurrencyLimit
 from aspenfs.features.forge.service.last_commits import LastCommits
 from aspenfs.features.forge.service.pack_verification import (
     DescriptorSource,
@@ -51,6 +52,7 @@ class GitHost:
         directory.mkdir(mode=0o700, exist_ok=True)  # the git of a killed daemon may still write there
         self.git = RepositoryCache(directory)
         self.page_git = PageGit(self.git, 4, "pages")
+        self.tracker_answers = ConcurrencyLimit(16, "commands that read issues and patches")  # in memory
         self.anonymous_page_git = PageGit(self.git, 2, "readers without a token")
         self.last_commits = LastCommits()
         self.ssh = SshSocket(directory.parent)

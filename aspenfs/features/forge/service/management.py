@@ -29,15 +29,6 @@ def _name(given: JSON, field: str = "name") -> str:
     return check_repository(check_line(field, given.get(field, "")))
 
 
-def _find(requester: Requester, given: JSON) -> Repository:
-    """Returns the repository that the field `name` names. Raises NotFound also if it is not readable."""
-    name = _name(given)
-    with suppress(errors.NotFound):
-        if requester.may_read(repository := requester.service.forge.find(name)):
-            return repository
-    raise errors.NotFound(f"there is no repository {name!r} that you may read")
-
-
 async def _permit(requester: Requester, operation: SecretsOperation, name: str) -> None:
     await requester.permit(operation, f"{scopes.PATH}/{name}", sudo=True)
 
@@ -78,11 +69,11 @@ async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
 
 
 async def _show(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    return describe_repository(requester.service, _find(requester, given))
+    return describe_repository(requester.service, requester.find(_name(given)))
 
 
 async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    name, repository = _name(given), _find(requester, given)
+    name, repository = _name(given), requester.find(_name(given))
     await _permit(requester, SecretsOperation.UPDATE, name)
     settings = {field: given[field] for field in given if field != "name"}
     _check_stays_admin(requester, repository, {field: given[field] for field in ROLES if field in given})
@@ -91,7 +82,7 @@ async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    name, repository = _name(given), _find(requester, given)
+    name, repository = _name(given), requester.find(_name(given))
     if "text" in given:
         await _permit(requester, SecretsOperation.UPDATE, name)
         text, expected = fields.text(given, "text"), fields.text(given, "expected", "") or None
@@ -104,7 +95,7 @@ async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 async def _rename(requester: Requester, given: JSON) -> None:
     name, new_name, forge = _name(given), _name(given, "new_name"), requester.service.forge
-    _find(requester, given)
+    requester.find(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await _permit(requester, SecretsOperation.CREATE, new_name)
     await forge.rename(name, new_name, requester.who)
@@ -113,7 +104,7 @@ async def _rename(requester: Requester, given: JSON) -> None:
 
 async def _delete(requester: Requester, given: JSON) -> None:
     name, forge = _name(given), requester.service.forge
-    _find(requester, given)
+    requester.find(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await forge.delete(name, requester.who)
     await forge.store.committed(forge.store.revision)

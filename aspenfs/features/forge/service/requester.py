@@ -1,17 +1,20 @@
 """The caller of a self-service method, whether by the pages, the HTTP API or a socket, and its permissions.
 
-The methods are in `accounts.py` and `management.py`. Each change is checked against the policies of secrets/,
-and has a record in their audit trail.
+Each change by `accounts.py` and `management.py` is checked against the policies of secrets/, and has a record
+in their audit trail. `tracker_rpc.py` needs only what the pages of issues and patches need.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Handler
+from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.secrets.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
@@ -19,13 +22,48 @@ from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
 
 @dataclass(frozen=True, slots=True)
 class Requester:
-    """A caller who was identified after a barrier. `may_read` includes the policies of its token, if any."""
+    """A caller who was identified after a barrier.
+
+    `may_read` includes the policies of its token, if any. `check_author` raises NotPermitted unless these let
+    it write issues, patches and reviews.
+    """
 
     service: ForgeService
     who: Principal
     credentials: CallerCredentials
     may_read: Callable[[Repository], bool]
+    check_author: Callable[[Repository], object] = lambda _: None
     is_read_only: bool = False
+
+    @classmethod
+    def local(cls, service: ForgeService, call: Call, who: Principal, *, is_for_users: bool) -> "Requester":
+        """Returns a client of the control socket, or of the users' socket, that acts as `who`."""
+        view = service.resources.users if is_for_users else None
+        return cls(
+            service,
+            who,
+            CallerCredentials(uid=call.uid, gid=call.gid, pid=call.pid),
+            lambda repository: repository.settings.may_read(who),
+            is_read_only=view is not None and view.read_only,
+        )
+
+    def find(self, name: str) -> Repository:
+        """Returns the repository with this name. Raises NotFound also if it is not readable."""
+        name = check_repository(check_line("name", name))
+        with suppress(errors.NotFound):
+            if self.may_read(repository := self.service.forge.find(name)):
+                return repository
+        raise errors.NotFound(f"there is no repository {name!r} that you may read")
+
+    def author(self, repository: Repository) -> Principal:
+        """Returns the principal for a change to the tracker. Raises NotPermitted or ReadOnly."""
+        self._check_writable()
+        self.check_author(repository)
+        return self.who
+
+    def _check_writable(self) -> None:
+        if self.is_read_only:
+            raise errors.ReadOnly("this host's mount is read-only")
 
     async def permit(self, operation: SecretsOperation, path: str, *, sudo: bool = False) -> Authorizer:
         """Checks and audits a change. Raises NotPermitted unless a policy allows it, and Sealed."""
@@ -37,9 +75,17 @@ class Requester:
                 raise errors.NotPermitted(f"no policy allows you {needed} on {path}: {advice}")
             return True
 
-        if self.is_read_only:
-            raise errors.ReadOnly("this host's mount is read-only")
+        self._check_writable()
         return await self.service.secrets.permit(self.credentials, operation, path, allows)
+
+
+def known_fields(given: Mapping[str, Any], fields: str) -> dict[str, Any]:
+    """Returns the given fields that are not None. Raises InvalidArgument for one that `fields` lacks."""
+    found = {name: value for name, value in given.items() if value is not None}
+    if unknown := found.keys() - fields.split():
+        known = fields.replace(" ", ", ") or "none"
+        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {known}")
+    return found
 
 
 class SelfServiceMethod(NamedTuple):
@@ -50,25 +96,14 @@ class SelfServiceMethod(NamedTuple):
 
     async def __call__(self, requester: Requester, given: Mapping[str, Any]) -> Any:
         """Runs the method with the fields that are not None. Raises InvalidArgument for an unknown one."""
-        given = {name: value for name, value in given.items() if value is not None}
-        if unknown := given.keys() - self.fields.split():
-            known = self.fields.replace(" ", ", ")
-            raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {known}")
-        return await self.run(requester, given)
+        return await self.run(requester, known_fields(given, self.fields))
 
     def handler(self, service: ForgeService, *, is_for_users: bool) -> Handler:
         """Returns the method's handler for the control socket, or for the users' socket."""
 
         async def handle(call: Call) -> Any:
             await service.forge.store.barrier()
-            who, view = service.people.who(call.uid, call.gid), service.resources.users
-            requester = Requester(
-                service,
-                who,
-                CallerCredentials(uid=call.uid, gid=call.gid, pid=call.pid),
-                lambda repository: repository.settings.may_read(who),
-                is_for_users and view is not None and view.read_only,
-            )
-            return await self(requester, call.params)
+            who = service.people.who(call.uid, call.gid)
+            return await self(Requester.local(service, call, who, is_for_users=is_for_users), call.params)
 
         return handle

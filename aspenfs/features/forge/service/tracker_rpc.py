@@ -1,23 +1,30 @@
-"""The control methods for issues, patches, reviews, checks, the policy and the reflog.
+"""The methods for issues, patches, reviews, checks, the policy and the reflog.
 
-Every method but `waiting` takes `name`, the repository. All take `user`, the account to act as. That is safe
-because the socket admits only root and the owner of the state directory, who could write any row anyway. Long
-results are streamed as items.
+Every method but `waiting` takes `name`, the repository. Long results are streamed as items.
+
+On the control socket all take `user`, the account to act as. That is safe because the socket admits only root
+and the owner of the state directory, who could write any row anyway. `METHODS` are also open to everybody
+else, on the users' socket and over HTTP, with the rights and bounds of the pages.
 """
 
 import pwd
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import asdict
-from functools import partial
-from typing import Any, Final, TypeVar
+from functools import cached_property, partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+import trio
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core import policy_file
+from aspenfs.features.forge.core.git_runner import GitRunner
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.names import HEADS, TAGS, printable_ref
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.issue_store import PAGE_ITEMS_MAX
 from aspenfs.features.forge.core.tracker.items import (
     KINDS,
     MERGE,
@@ -30,29 +37,58 @@ from aspenfs.features.forge.core.tracker.items import (
     TrackerItem,
 )
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position, revision_of
+from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.requester import Requester, known_fields
+from aspenfs.features.secrets.core.request import JSON
 from aspenfs.limits import CONTROL_PAGE_BYTES
 from aspenfs.text import json_bytes
 
 T = TypeVar("T")
+ItemSink = Callable[[Any], Awaitable[None]]
+
+# These bound the requests of everybody but root and the daemon's user.
+FIELD_CHARS_MAX: Final = 2_000  # of a text other than `_LONG_FIELDS`, which the tracker bounds
+NAMES_MAX: Final = 2 * LABELS_MAX  # in a list
+ANSWER_S: Final = 600  # to make an answer, which may need a copy of the repository, and to read it
+_LONG_FIELDS: Final = ("body", "text", "message")
 
 
 class _Request:
-    """One control call, with its user and repository. Raises NotPermitted if the user may not read that."""
+    """One call. `is_privileged` marks one on the control socket.
 
-    def __init__(self, service: ForgeService, call: Call) -> None:
-        self.forge, self.call = service.forge, call
-        self.who = _who(service, call)
-        self.repository = self.forge.find(self.get("name", ""))
-        if not self.repository.settings.may_read(self.who):
-            raise errors.NotPermitted(f"{self.repository.settings.name}: {self.who.name} is not a reader")
-        self.tracker = self.forge.tracker(self.repository)
-        self.history = GitHistory(self.repository, service.host.git)
-        self.changes = PatchChanges(self.repository, service.host.git)
+    A method gets the repository only if the caller may read it, and a principal only from `author`.
+    """
+
+    def __init__(self, requester: Requester, params: JSON, sink: ItemSink, *, is_privileged: bool) -> None:
+        self.requester, self.params, self.is_privileged = requester, params, is_privileged
+        self.forge, self.send_item, host = requester.service.forge, sink, requester.service.host
+        self._git: GitRunner = host.git if is_privileged else host.page_git
+
+    @cached_property
+    def repository(self) -> Repository:
+        if not self.is_privileged:
+            return self.requester.find(self.get("name", ""))
+        found = self.forge.find(self.get("name", ""))
+        if not self.requester.may_read(found):
+            raise errors.NotPermitted(f"{found.settings.name}: {self.requester.who.name} is not a reader")
+        return found
+
+    @property
+    def author(self) -> Principal:
+        return self.requester.author(self.repository)
+
+    @property
+    def tracker(self) -> Tracker:
+        return self.forge.tracker(self.repository)
+
+    @property
+    def changes(self) -> PatchChanges:
+        return PatchChanges(self.repository, self._git)
 
     def optional(self, name: str, kind: type[T]) -> T | None:
-        value = self.call.params.get(name)
+        value = self.params.get(name)
         if value is not None and type(value) is not kind:
             raise errors.InvalidArgument(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         return value
@@ -72,11 +108,12 @@ class _Request:
         return revision_of(self.tracker.item(self.get("number", 0), PATCH), self.optional(name, int))
 
     async def commit(self) -> str:
-        return (await self.history.resolve(self.get("commit", "").encode())).id.decode()
+        history = GitHistory(self.repository, self._git)
+        return (await history.resolve(self.get("commit", "").encode())).id.decode()
 
     async def send(self, values: Iterable[Any]) -> None:
         for value in values:
-            await self.call.item(value)
+            await self.send_item(value)
 
 
 def _who(service: ForgeService, call: Call) -> Principal:
@@ -122,6 +159,8 @@ async def _list(request: _Request) -> None:
     kind = check_choice("kind", request.get("kind", ""), KINDS)
     filters = {name: request.get(name, "") for name in ("label", "assignee", "author", "search")}
     state, before, left = request.optional("state", str), request.get("before", 0), request.get("limit", 50)
+    if left > PAGE_ITEMS_MAX and not request.is_privileged:
+        raise errors.InvalidArgument(f"limit: at most {PAGE_ITEMS_MAX}; `before` gives the next page")
     while left > 0 and (
         page := await request.tracker.items(kind, state, before=before, limit=left, **filters)
     ):
@@ -141,35 +180,35 @@ async def _show(request: _Request) -> dict[str, Any]:
 async def _open(request: _Request) -> dict[str, Any]:
     title, body = request.get("title", ""), request.get("body", "")
     labels, assignees = request.names("labels"), request.names("assignees")
-    return _summary(await request.tracker.open_issue(request.who, title, body, labels, assignees))
+    return _summary(await request.tracker.open_issue(request.author, title, body, labels, assignees))
 
 
 async def _open_patch(request: _Request) -> dict[str, Any]:
     branches = request.get("source", ""), request.get("target", "")
     texts = request.optional("title", str), request.optional("body", str)
-    return _summary(await request.tracker.open_patch(request.who, *branches, *texts))
+    return _summary(await request.tracker.open_patch(request.author, *branches, *texts))
 
 
 async def _edit(request: _Request) -> dict[str, Any]:
     fields = {name: request.optional(name, str) for name in ("title", "body", "state")}
     expected = request.optional("expected", dict)
     return _summary(
-        await request.tracker.edit(request.item().number, request.who, expected=expected, **fields)
+        await request.tracker.edit(request.item().number, request.author, expected=expected, **fields)
     )
 
 
 async def _triage(labels: bool, request: _Request) -> dict[str, Any]:
     change = request.tracker.label if labels else request.tracker.assign
     return _summary(
-        await change(request.item().number, request.who, request.names("add"), request.names("remove"))
+        await change(request.item().number, request.author, request.names("add"), request.names("remove"))
     )
 
 
 async def _comment(request: _Request) -> dict[str, Any]:
     number, text, replaced = request.item().number, request.get("text", ""), request.optional("replace", int)
     if replaced is None:
-        return (await request.tracker.add_comment(number, request.who, text))._asdict()
-    return (await request.tracker.edit_comment(number, replaced, request.who, text))._asdict()
+        return (await request.tracker.add_comment(number, request.author, text))._asdict()
+    return (await request.tracker.edit_comment(number, replaced, request.author, text))._asdict()
 
 
 def _position(position: LinePosition) -> dict[str, Any]:
@@ -190,37 +229,38 @@ async def _threads(request: _Request) -> None:
     positions = await request.changes.positions(threads, revision)
     for thread in threads:
         position = positions[thread.number]
-        await request.call.item(_thread(thread) | {"position": position and _position(position)})
+        await request.send_item(_thread(thread) | {"position": position and _position(position)})
         await request.send(comment._asdict() for comment in comments[thread.number])
 
 
 async def _open_thread(request: _Request) -> dict[str, Any]:
+    who = request.author  # before git runs
     anchor = await request.changes.anchor(request.revision(), parse_position(request.get("position", "")))
     number, text = request.item().number, request.get("text", "")
-    return (await request.tracker.open_thread(number, request.who, anchor, text))._asdict()
+    return (await request.tracker.open_thread(number, who, anchor, text))._asdict()
 
 
 async def _reply(request: _Request) -> dict[str, Any]:
     number, text, thread = request.item().number, request.get("text", ""), request.get("thread", 0)
-    return (await request.tracker.add_comment(number, request.who, text, thread))._asdict()
+    return (await request.tracker.add_comment(number, request.author, text, thread))._asdict()
 
 
 async def _thread_state(request: _Request) -> dict[str, Any]:
     number, thread = request.item().number, request.get("thread", 0)
     state, text = request.get("state", ""), request.get("text", "")
-    return _thread(await request.tracker.set_thread_state(number, thread, request.who, state, text))
+    return _thread(await request.tracker.set_thread_state(number, thread, request.author, state, text))
 
 
 async def _review(request: _Request) -> dict[str, Any]:
     verdict, head, text = request.get("verdict", ""), request.optional("head", str), request.get("text", "")
-    await request.tracker.review(request.item().number, request.who, verdict, head, text)
+    await request.tracker.review(request.item().number, request.author, verdict, head, text)
     return _details(request)
 
 
 async def _merge(request: _Request) -> dict[str, Any]:
     merged = await request.tracker.merge(
         request.item().number,
-        request.who,
+        request.author,
         head=request.optional("head", str),
         method=request.get("how", MERGE),
         message=request.get("message", ""),
@@ -240,7 +280,7 @@ async def _checks(request: _Request) -> list[dict[str, Any]]:
     commit = await request.commit()
     if (check := request.optional("check", str)) is not None:
         texts = [request.get(name, "") for name in ("state", "url", "description")]
-        await request.tracker.report(commit, request.who, check, *texts)
+        await request.tracker.report(commit, request.author, check, *texts)
     return [{"commit": commit, **one._asdict()} for one in request.tracker.checks(commit)]
 
 
@@ -248,7 +288,7 @@ async def _policy(request: _Request) -> dict[str, Any]:
     settings = request.repository.settings
     if (text := request.optional("text", str)) is not None:
         expected = request.optional("expected", str)
-        settings = await request.forge.set_policy(settings.name, request.who, text, expected)
+        settings = await request.forge.set_policy(settings.name, request.author, text, expected)
     policy = {name: value for name, value in asdict(settings).items() if name in policy_file.FIELDS}
     return {"text": policy_file.render(settings), "policy": policy}
 
@@ -258,31 +298,82 @@ async def _reflog(request: _Request) -> None:
     for entry in await reflog.read(request.repository, [ref, HEADS + ref, TAGS + ref] if ref else [], limit):
         found = entry._asdict()
         values = [None if value is None else printable_ref(value) for value in found.pop("change")]
-        await request.call.item(found | dict(zip(("ref", "old", "new"), values, strict=True)))
+        await request.send_item(found | dict(zip(("ref", "old", "new"), values, strict=True)))
+
+
+async def _waiting(request: _Request) -> None:
+    found = await request.forge.waiting.of(request.requester.who, request.requester.may_read)
+    for reason, some in found.items():
+        shown = some if request.is_privileged else some[:PAGE_ITEMS_MAX]
+        await request.send({"reason": reason, **one._asdict()} for one in shown)
 
 
 _Method = Callable[[_Request], Awaitable[Any]]
-_METHODS: Final[Mapping[str, _Method]] = {
-    "list": _list, "show": _show, "open": _open, "edit": _edit, "comment": _comment,
-    "label": partial(_triage, True), "assign": partial(_triage, False),
-    "review": _review, "merge": _merge, "diff": _diff, "open_patch": _open_patch,
-    "threads": _threads, "open_thread": _open_thread, "reply": _reply, "thread_state": _thread_state,
-    "checks": _checks, "policy": _policy, "reflog": _reflog,
-}  # fmt: skip
+
+
+class TrackerMethod(NamedTuple):
+    """A method that is open to everybody, and the names of its fields with spaces between them.
+
+    One that `has_items` changes nothing, and keeps its answer in memory until the client has read it.
+    """
+
+    run: _Method
+    fields: str
+    has_items: bool = False
+
+    async def __call__(self, requester: Requester, given: JSON, sink: ItemSink) -> Any:
+        """Runs the method as `requester`. Raises Overloaded if too many answers are unread."""
+        if given.get("user") is not None:
+            raise errors.NotPermitted("only root and the daemon's user may act as another user: omit --as")
+        given = known_fields(given, self.fields)
+        for name, value in given.items():
+            if isinstance(value, str) and len(value) > FIELD_CHARS_MAX and name not in _LONG_FIELDS:
+                raise errors.TooLarge(f"{name}: more than {FIELD_CHARS_MAX} characters")
+            if isinstance(value, list) and (len(value) > NAMES_MAX or {*map(type, value)} - {str}):
+                raise errors.InvalidArgument(f"{name}: not a list of up to {NAMES_MAX} names")
+        request = _Request(requester, given, sink, is_privileged=False)
+        if not self.has_items:
+            return await self.run(request)
+        with trio.move_on_after(ANSWER_S):
+            async with requester.service.host.tracker_answers.take():
+                return await self.run(request)
+        raise errors.Overloaded(f"the answer was not made and read within {ANSWER_S} s")
+
+
+_ITEM: Final = "name kind number"
+METHODS: Final[Mapping[str, TrackerMethod]] = {
+    "tracker.list": TrackerMethod(_list, "name kind state label assignee author search before limit", True),
+    "tracker.show": TrackerMethod(_show, _ITEM, True),
+    "tracker.diff": TrackerMethod(_diff, f"{_ITEM} revision since", True),
+    "tracker.threads": TrackerMethod(_threads, f"{_ITEM} revision state", True),
+    "tracker.waiting": TrackerMethod(_waiting, "", True),
+    "tracker.open": TrackerMethod(_open, "name kind title body labels assignees"),
+    "tracker.open_patch": TrackerMethod(_open_patch, "name kind source target title body"),
+    "tracker.edit": TrackerMethod(_edit, f"{_ITEM} title body state expected"),
+    "tracker.comment": TrackerMethod(_comment, f"{_ITEM} text replace"),
+    "tracker.label": TrackerMethod(partial(_triage, True), f"{_ITEM} add remove"),
+    "tracker.assign": TrackerMethod(partial(_triage, False), f"{_ITEM} add remove"),
+    "tracker.review": TrackerMethod(_review, f"{_ITEM} verdict head text"),
+    "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message"),
+    "tracker.open_thread": TrackerMethod(_open_thread, f"{_ITEM} position revision text"),
+    "tracker.reply": TrackerMethod(_reply, f"{_ITEM} thread text"),
+    "tracker.thread_state": TrackerMethod(_thread_state, f"{_ITEM} thread state text"),
+}
+_PRIVILEGED: Final = {"tracker.checks": _checks, "tracker.policy": _policy, "tracker.reflog": _reflog}
 
 
 def tracker_commands(service: ForgeService) -> Mapping[str, Command]:
-    async def handle(method: _Method, call: Call) -> Any:
+    async def privileged(method: _Method, call: Call) -> Any:
         await service.forge.store.barrier()
-        return await method(_Request(service, call))
+        requester = Requester.local(service, call, _who(service, call), is_for_users=False)
+        return await method(_Request(requester, call.params, call.item, is_privileged=True))
 
-    async def waiting(call: Call) -> None:
+    async def for_users(method: TrackerMethod, call: Call) -> Any:
         await service.forge.store.barrier()
-        who = _who(service, call)
-        found = await service.forge.waiting.of(who, lambda repository: repository.settings.may_read(who))
-        for reason, some in found.items():
-            for one in some:
-                await call.item({"reason": reason, **one._asdict()})
+        who = service.people.who(call.uid, call.gid)
+        return await method(Requester.local(service, call, who, is_for_users=True), call.params, call.item)
 
-    commands = {f"tracker.{name}": Command(partial(handle, method)) for name, method in _METHODS.items()}
-    return commands | {"tracker.waiting": Command(waiting)}
+    return {name: Command(partial(privileged, method)) for name, method in _PRIVILEGED.items()} | {
+        name: Command(partial(privileged, method.run), for_users=partial(for_users, method))
+        for name, method in METHODS.items()
+    }

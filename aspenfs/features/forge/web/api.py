@@ -1,12 +1,15 @@
-"""The self-service methods over HTTP: POST /api/v1/account/METHOD and /api/v1/forge/METHOD, with JSON."""
+"""The self-service methods and those of the tracker over HTTP: POST /api/v1/GROUP/METHOD, with JSON."""
 
+from base64 import b64encode
 from functools import partial
+from typing import Any
 
 from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
+from aspenfs.features.forge.service import self_service, tracker_rpc
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.self_service import METHODS
+from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import identify
 from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.web.connection import HttpPeer
@@ -14,14 +17,34 @@ from aspenfs.web.connection import HttpPeer
 
 def routes(service: ForgeService) -> list[BaseRoute]:
     api = TokenApi(service.secrets, "POST", partial(_answer, service))
-    return [Route(f"{PREFIX}/{group}/{{method}}", api) for group in ("account", "forge")]
+    return [Route(f"{PREFIX}/{group}/{{method}}", api) for group in ("account", "forge", "tracker")]
 
 
 async def _answer(service: ForgeService, exchange: ApiExchange) -> None:
     caller = exchange.credentials
     if caller.token is None:
         raise errors.AccessDenied("permission denied: show a token")
-    if (method := METHODS.get(exchange.path.replace("/", "."))) is None:
+    name = exchange.path.replace("/", ".")
+    if name not in self_service.METHODS and name not in tracker_rpc.METHODS:
         raise errors.NotFound(f"there is no method {exchange.path[:60]!r}")
-    visitor = await identify(service, HttpPeer(remote=caller.remote), caller.token)
-    await exchange.write(encode({"result": await method(visitor.requester(caller), exchange.fields)}) + b"\n")
+    requester = (await identify(service, HttpPeer(remote=caller.remote), caller.token)).requester(caller)
+    if name in tracker_rpc.METHODS:
+        await _stream(exchange, tracker_rpc.METHODS[name], requester)
+    else:
+        result = await self_service.METHODS[name](requester, exchange.fields)
+        await exchange.write(encode({"result": result}) + b"\n")
+
+
+async def _stream(exchange: ApiExchange, method: tracker_rpc.TrackerMethod, requester: Requester) -> None:
+    """Writes a method's items as they come, and then its result."""
+    separator = b""
+
+    async def write(item: Any) -> None:
+        nonlocal separator
+        value = {"base64": b64encode(item).decode()} if isinstance(item, bytes) else item
+        await exchange.write(separator + encode(value))
+        separator = b","
+
+    await exchange.write(b'{"items":[')
+    result = await method(requester, exchange.fields, write)
+    await exchange.write(b'],"result":%b}\n' % encode(result))

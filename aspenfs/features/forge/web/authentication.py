@@ -90,7 +90,7 @@ class Visitor:
 
     def requester(self, credentials: CallerCredentials) -> Requester:
         """Returns the client as the caller of self-service methods; `credentials` have identified it."""
-        return Requester(self.service, self.who, credentials, self.may_read)
+        return Requester(self.service, self.who, credentials, self.may_read, self.author)
 
     def find(self, name: str) -> Repository:
         """Returns a repository that the client may read, also by a name that it had before a rename.

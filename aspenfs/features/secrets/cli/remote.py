@@ -20,7 +20,8 @@ from aspenfs.host.loopback import is_loopback
 ENDED: Final = "LoginEnded"  # the name of the failure
 _METHODS: Final = {"read": "GET", "list": "LIST", "update": "POST", "delete": "DELETE"}
 _NAMES: Final = {400: "InvalidArgument", 403: "AccessDenied", 404: "NotFound", 405: "NotSupported",
-                 409: "Conflict", 413: "TooLarge", 429: "Overloaded", 503: "Sealed"}  # fmt: skip
+                 409: "Conflict", 412: "Stale", 413: "TooLarge", 429: "Overloaded",
+                 503: "Sealed"}  # fmt: skip
 _RENEWED_AFTER: Final = 0.1  # of its TTL; so a token ends about a TTL after its last use
 _UNKNOWN_TOKEN: Final = "the token is unknown, expired or revoked"
 

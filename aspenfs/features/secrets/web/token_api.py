@@ -31,6 +31,7 @@ _MAJORITY_S: Final = 5.0  # for one such check, which outlasts an election
 _STATUS: Final = (  # where it differs from Vault's API
     (errors.FutureRevision, 400),
     (errors.Compacted, 410),
+    (errors.Stale, 412),
     (errors.UpgradeNeeded, 501),
     (errors.ClusterError, 503),
     (errors.Unavailable, 503),

@@ -230,7 +230,7 @@ class IssueStore:
         For the next page, pass the last item's number as `before`.
         """
         found: list[TrackerItem] = []
-        words, limit = search.casefold().split(), max(1, min(limit, PAGE_ITEMS_MAX))
+        words, limit = set(search.casefold().split()), max(1, min(limit, PAGE_ITEMS_MAX))
         while numbers := self.numbers(kind, state, before=before, limit=_STEP):
             for item in map(self.item, numbers):
                 if (
