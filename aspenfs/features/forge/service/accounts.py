@@ -18,6 +18,7 @@ from aspenfs.features.secrets.core.identity.ssh_keys import TITLE_CHARS_MAX, rea
 from aspenfs.features.secrets.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
+from aspenfs.kv.levels import LOGINS
 
 PATH: Final = "forge-account"  # and one of `PARTS`
 PARTS: Final = ("profile", "keys", "tokens")
@@ -57,6 +58,11 @@ async def _open(requester: Requester, given: JSON, part: str = "") -> _Account:
     person = await opened.people.named(other) if other else identity.person
     if identity.scope:
         raise errors.NotPermitted("a personal token does not open your account: log in instead")
+    store = requester.service.forge.store
+    if store.level < LOGINS and not store.alone:
+        raise errors.UpgradeNeeded(
+            f"accounts need feature level {LOGINS}: an administrator must install this release on all members"
+        )
     if other and not person.is_linked:
         raise errors.NotFound(f"there is no identity {other!r}: `aspen identity list` shows them")
     if not person.is_linked:
