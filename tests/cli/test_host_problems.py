@@ -244,6 +244,7 @@ def test_an_installed_editor_replaces_a_missing_setting_but_not_a_broken_one(
 def test_an_import_tells_a_failing_git_from_a_missing_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    (tmp_path / "objects").mkdir()
     for cause in ("could not fetch public", "has no git"):
         with pytest.raises(Failure, match=cause):
             remotes._fetch(str(tmp_path), str(tmp_path / "none"), "public", read_listing(b""))
