@@ -154,7 +154,12 @@ def test_an_import_from_gitea_is_continued_and_repeated(mount, tmp_path, monkeyp
             "releases (1)",
         ):
             assert text in said
-        assert "imported: unchanged (4)\n" in aspen(line)
+        assert "keeps its author" not in said
+        said = aspen(f"forge import {gitea.url} moved --gitea --user cy=cyril")  # and bob stays robert
+        assert "imported: unchanged (4)\n" in said
+        assert "note: --user is new for cy: what was imported before keeps its author\n" in said
+        said = aspen(f"forge import {gitea.url} mistyped --gitea --user Ann=anna --user bbo=robert")
+        assert "note: --user matches nobody for bbo\n" in said
         aspen("forge create local")
         assert "--existing" in aspen(f"forge import {gitea.url} local --gitea", REFUSED)
     shown = json.loads(aspen("forge show moved --json"))

@@ -15,9 +15,13 @@ from aspenfs.features.forge.service.context import ForgeService
 async def _begin(importer: Importer, call: Call) -> dict[str, Any]:
     given = call.params
     await importer.begin(given["identity"], given["address"], given["last_number"], adopt=given["adopt"])
+    former = importer.people()
+    for login, name in given["people"].items():
+        if former.get(login) != name:
+            await importer.remember(login, name)
     for page in importer.stamps():
         await call.item(page)
-    return {}
+    return {"former_people": former}
 
 
 async def _refs(importer: Importer, call: Call) -> dict[str, Any]:

@@ -130,7 +130,12 @@ class _Import:
                 progress.say("importing issues and pull requests", done, len(issues), f"{done}/{len(issues)}")
                 self._import_item(issue, comments[number], stamps.get(number))
             self._import_refs(only_new=False)
+        # A repetition skips the reviews of unchanged items, and so does not see everybody.
+        if not stamps and (unseen := sorted(self._converter.people.keys() - self._converter.seen)):
+            self._changes[f"--user matches nobody for {', '.join(unseen)}"] = None
+        known = self._count_lfs_objects()
         self._notes += copy_objects(self.path, source.address, source.git_environment)
+        self._counts["LFS objects"] = max(0, self._count_lfs_objects() - known)
         if (
             about.get("original_url")
             and issues
@@ -154,6 +159,9 @@ class _Import:
         return answer
 
     # --- the repository ---
+
+    def _count_lfs_objects(self) -> int:
+        return int(self._client.call("forge.show", name=self._name).result["lfs_objects"])
 
     def _lists(self, about: Json) -> tuple[dict[int, Json], defaultdict[int, list[Json]]]:
         """Returns the issues and pull requests, and their comments, by number."""
@@ -192,13 +200,14 @@ class _Import:
             except errors.NotFound:  # a folder has the name
                 raise error from None
         try:
-            pages = self._call(
+            answer = self._call(
                 "begin",
                 identity=f"{about['id']} {time_ns(about['created_at'])}",  # both outlast a rename
                 address=self._source.address,
                 last_number=last_number,
                 adopt=is_new or existing,
-            ).items
+                people=self._converter.people,
+            )
         except (errors.UpgradeNeeded, errors.InvalidArgument):
             if is_new:
                 self._client.call("forge.delete", name=self._name)
@@ -207,7 +216,12 @@ class _Import:
             self._changes["the source is not public, so only writers may read here: see --reader"] = None
         if options and not is_new:
             self._changes["the repository keeps its settings; `aspen forge set` changes them"] = None
-        return {number: stamp for page in pages for number, stamp in page}
+        stamps = {number: stamp for page in answer.items for number, stamp in page}
+        people, former = self._converter.people, answer.result["former_people"]
+        if stamps and (late := ", ".join(login for login in people if people[login] != former.get(login))):
+            self._changes[f"--user is new for {late}: what was imported before keeps its author"] = None
+        people.update(former | people)
+        return stamps
 
     def _git(self, *arguments: str, ids: Sequence[str] = (), quiet: bool = True) -> bytes | None:
         stdin, environment = "".join(f"{one}\n" for one in ids).encode(), self._source.git_environment

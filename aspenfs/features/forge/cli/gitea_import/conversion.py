@@ -52,19 +52,22 @@ def _parts(text: str | None) -> list[str]:
 
 
 class Converter:
-    """`people` maps lower-case logins to local names. `notes` lists losses, `changes` differences."""
+    """`people` maps lower-case logins to local names, and `seen` has the logins that have occurred.
+
+    `notes` lists losses, `changes` differences.
+    """
 
     def __init__(self, people: Mapping[str, str]) -> None:
-        self._people = people
+        self.people, self.seen = dict(people), set[str]()
         self.notes: list[str] = []
         self.changes: dict[str, None] = {}
 
     def person(self, user: Json | None, original: str | None = None) -> str:
         """Returns the name to record. `original` is a name in the forge from which Gitea has migrated."""
         login = original or (user or {}).get("login") or "Ghost"
-        if original:
-            return self._people.get(f"{items.MIGRATED}{login}".lower()) or _name(items.MIGRATED + login)
-        return self._people.get(login.lower()) or _name(items.IMPORTED + login)
+        key = (items.MIGRATED + login if original else login).lower()
+        self.seen.add(key)
+        return self.people.get(key) or _name((items.MIGRATED if original else items.IMPORTED) + login)
 
     def item(self, issue: Json) -> tuple[SourceItem, list[SourceEntry]]:
         """Returns an issue, or the same fields of a pull request, and the comments that continue its body."""

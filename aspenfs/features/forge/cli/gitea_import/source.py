@@ -127,9 +127,8 @@ class Source:
             body = json.loads(data)
         except (ValueError, RecursionError):
             kind = Refused if answer.status in (403, 404) else Failure
-            raise kind(
-                f"{where}: status {answer.status} without JSON", advice="is it Gitea or Forgejo?"
-            ) from None
+            advice = "give the address of a repository in Gitea or Forgejo, which ends with OWNER/NAME"
+            raise kind(f"{where}: status {answer.status} without JSON", advice=advice) from None
         if answer.status != 200:
             said = self._safe(str(body.get("message", ""))) if isinstance(body, dict) else ""
             kind = Refused if answer.status in (403, 404) else Failure
@@ -197,7 +196,7 @@ def _credentials(address: str, token_file: str | None) -> tuple[str, str]:
         found = dict(os.fsdecode(line).partition("=")[::2] for line in lines.splitlines())
         return found.get("username", ""), found.get("password", "")
     if not token or not token.isascii() or not token.isprintable() or " " in token:
-        raise Failure("what was given is not a token: it is one word", advice="--token-file names a file")
+        raise Failure("what was given is not a token", advice="--token-file names a file with only the token")
     return "aspen", token
 
 

@@ -5,7 +5,7 @@ the source's, the recorded one and the local one. It follows the source only whe
 local value, and reports the rest in `notes`. docs/dev/design/forge-import.md has the rows and the reasons.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -49,7 +49,8 @@ from aspenfs.kv import types as kv
 from aspenfs.limits import MIB
 
 VERSIONS_MAX: Final = 20  # of a patch, in one import: each takes a ref and a compare of one transaction
-_SOURCE, _REF, _ITEM, _ENTRY = b"s", b"r", b"i", b"e"  # what follows the repository's id in a key
+# What follows the repository's id in a key:
+_SOURCE, _PERSON, _REF, _ITEM, _ENTRY = b"s", b"p", b"r", b"i", b"e"
 _PAGE_ROWS: Final = 100
 
 
@@ -159,6 +160,22 @@ class Importer(IssueStore):
 
         _check_number(last_number or 1)
         await self._commit(build)
+
+    async def remember(self, login: str, name: str) -> None:
+        """Stores the local name of a person of the source, for this import and the later ones."""
+
+        async def build(plan: TxnBuilder) -> None:
+            if self._read(plan, key) != name:
+                self._record(plan, key, name)
+
+        key, name = _PERSON + check_line("login", login).encode(), check_label("name", name)
+        await self._commit(build)
+
+    def people(self) -> Mapping[str, str]:
+        """Returns the names that `remember` has stored, by login."""
+        start = self._start + _PERSON
+        found = self.store.range(start, kv.prefix_end(start))
+        return {key.removeprefix(start).decode(): unpack(row.value) for key, row in found}
 
     def stamps(self) -> Iterator[list[tuple[int, bytes]]]:
         """Yields pages of the source's numbers, each with the stamp that `finish` has stored."""

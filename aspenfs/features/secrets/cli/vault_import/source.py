@@ -115,5 +115,5 @@ def read_token(file: str | None) -> str:
         file = str(home)
     token = read_secret(file, "VAULT_TOKEN", "token").strip()
     if not token or not token.isascii() or not token.isprintable() or " " in token:
-        raise Failure("what was given is not a token: it is one word", advice="--token-file names a file")
+        raise Failure("what was given is not a token", advice="--token-file names a file with only the token")
     return token

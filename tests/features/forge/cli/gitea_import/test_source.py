@@ -2,6 +2,7 @@
 
 import click
 import pytest
+import urllib3
 
 from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.gitea_import.source import Source
@@ -47,6 +48,15 @@ def test_the_token_follows_no_redirect_and_is_never_printed(gitea, tmp_path):
         Source(gitea.url, str(tmp_path / "token"), print).get()
     with pytest.raises(click.UsageError, match="not in the address"):
         Source(gitea.url.replace("//", f"//ann:{TOKEN}@"), None, print)
+
+
+@pytest.mark.parametrize("page", ["issues", "pulls/3", "src/branch/main"])
+def test_the_address_of_a_page_within_the_repository_gets_a_hint(gitea, monkeypatch, page):
+    source = Source(f"{gitea.url}/{page}", None, print)
+    monkeypatch.setattr(source, "_request", lambda _: (urllib3.HTTPResponse(status=404), b"Not found."))
+    with pytest.raises(Failure) as raised:
+        source.get()
+    assert "ends with OWNER/NAME" in raised.value.advice
 
 
 def test_gits_credentials_are_used_only_for_their_host(gitea, tmp_path, monkeypatch):
