@@ -49,6 +49,11 @@ def server(shared):
     return shared
 
 
+def test_a_mistyped_policy_of_a_group_is_reported(server):
+    done = server.mount.run(str(BIN / "aspen"), "identity", "group", "new", "--policies", "People, peeple")
+    assert done.stderr == b"aspen: warning: there is no policy peeple yet\n"
+
+
 def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server):
     with closing(ClientHost(1, server.mount.network)) as host:
         host.extra |= {"HOME": str(host.base), "XDG_CONFIG_HOME": str(host.base / ".config")}

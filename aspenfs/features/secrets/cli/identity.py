@@ -184,11 +184,15 @@ def _check_free(
             advice = f"`aspen identity unlink {other}` removes that"
             raise Failure(f"{entity['name']} is {other}, and has one alias in each method", advice=advice)
     if accessor.startswith("userpass_"):
-        try:
-            ask(settings, "read", f"auth/{method}/users/{name}")
-        except Failure as failure:
-            if failure.name == "NotFound":
-                click.echo(f"aspen: warning: auth/{method} has no user {_printable(name)} yet", err=True)
+        _warn_if_missing(settings, f"auth/{method}/users/{name}", f"auth/{method} has no user {name} yet")
+
+
+def _warn_if_missing(settings: GlobalOptions, path: str, warning: str) -> None:
+    try:
+        ask(settings, "read", path)
+    except Failure as failure:
+        if failure.name == "NotFound":
+            click.echo(f"aspen: warning: {_printable(warning)}", err=True)
 
 
 @identity.command()
@@ -245,3 +249,5 @@ def group(
     source = _aliases({"aliases": [known["alias"]] if known["alias"] else []})
     for label, values in {"members": members, "alias": source, "policies": known["policies"]}.items():
         click.echo(f"{label:<8}  {_printable(', '.join(values)) or '-'}")
+    for policy in known["policies"] if policies else ():
+        _warn_if_missing(settings, f"sys/policies/acl/{policy}", f"there is no policy {policy} yet")
