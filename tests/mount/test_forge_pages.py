@@ -520,7 +520,7 @@ def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Sit
     here = f"{address}/-/patches/2"
     assert page.response.url == site.url + here
     assert "proposes this branch already" in ann.get(form).text()
-    assert "no branch" in alert(ann.get(f"{address}/-/patches/new?source=none", 400))
+    assert alert(ann.get(f"{address}/-/patches/new?source=none", 400)).startswith("there is no branch none")
 
     page = bob.get(f"{here}/changes?view=split")
     links = [one.attrib["href"] for one in page.all("a[@class='ask']")]

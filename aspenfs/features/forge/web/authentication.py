@@ -107,7 +107,7 @@ class Visitor:
         self._require_credentials()
         raise errors.NotFound(
             f"there is no repository {name!r} that you may read: check the name, the repository's readers, "
-            "and that the token's policy allows read on forge/<repository>"
+            "and that one of your policies allows read on forge/<repository>"
         )
 
     def changer(self, repository: Repository) -> Principal:

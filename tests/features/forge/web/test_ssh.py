@@ -159,6 +159,7 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
             "git-upload-pack 'r": "has no shell",
             "git-upload-pack '../r'": "not the name of a repository",
             "git upload-pack 'closed.git'": "no repository 'closed' that you may read",
+            "git upload-pack 'missing.git'": "that one of your policies allows read",
             "git-receive-pack 'theirs'": "neither a writer nor a contributor",
         }.items():
             assert expected in (printed := await host.ask(command))

@@ -177,7 +177,7 @@ class Tracker(IssueStore):
         ref = symbolic_ref_chain(self.repository, name)[-1]
         if not ref.startswith(HEADS) or self.repository.refs.get(ref) is None:
             branch = printable_ref(ref.removeprefix(HEADS))
-            raise errors.InvalidArgument(f"{self.repository.settings.name} has no branch {branch}")
+            raise errors.InvalidArgument(f"there is no branch {branch} in {self.repository.settings.name}")
         return ref
 
     async def edit(
