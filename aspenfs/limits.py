@@ -43,6 +43,11 @@ RECALL_UNREACHABLE_MS = 500  # the same if the link to the holder is down: it is
 RECALL_WAIT_MS_MAX = 30_000  # the same if the holder keeps committing
 LOCKS_MAX = 1_024  # held or awaited lock ranges of one file, on all hosts; ENOLCK beyond it
 LOCK_HOSTS_MAX = 45  # hosts with locks on one file; a change needs two compares for each
+LOCKS_IN_A_ROW = 8  # on one file, with no other host's between, after which a host takes a lock delegation
+LOCK_IDLE_MS = 2_000  # then an unused one is given back, since a dead holder delays others by SESSION_TTL_MS
+LOCK_DELEGATIONS_MAX = 256  # per node; a handover gives back each with a commit
+DELEGATED_LOCKS_MAX = 64  # in memory under one; with the former, it bounds the answer for `cluster/locks`
+LOCK_RECALL_MS_MAX = 25_000  # that a non-blocking request waits for a holder, or for the end of its session
 
 # --- chunk store ---
 # The unit of garbage collection; smaller means more files, larger more copying.
@@ -305,7 +310,8 @@ assert TXN_BYTES_MAX * 2 < CONTROL_FRAME_BYTES_MAX
 assert VALUE_BYTES_MAX * 4 // 3 < HTTP_JSON_BYTES_MAX < HTTP_BODIES_BYTES_MAX
 assert max(CONTROL_PAGE_KEYS, TXN_OPS_MAX) <= CONTROL_ITEMS_MAX
 assert CHUNK_BYTES_MAX < CHUNK_SEGMENT_BYTES < 1 << 32
-assert 2 * SESSION_KEEPALIVE_MS < SESSION_TTL_MS
+assert 2 * SESSION_KEEPALIVE_MS < SESSION_TTL_MS < LOCK_RECALL_MS_MAX
+assert LOCK_DELEGATIONS_MAX * DELEGATED_LOCKS_MAX * 64 < PEER_REQUEST_BYTES_MAX
 assert 2 * LOCK_HOSTS_MAX + 2 <= TXN_OPS_MAX * 3 // 4  # the rest is for who waits in a circle
 assert LOCKS_MAX * 64 < VALUE_BYTES_MAX  # bytes of a lock in its row, at the most
 assert CHUNK_BYTES_MAX + 64 * KIB < PEER_REQUEST_BYTES_MAX

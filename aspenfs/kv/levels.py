@@ -32,6 +32,7 @@ SSH_ENGINE: Final = 4  # mounts of the type ssh, which older releases cannot ser
 KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
 POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
 LOGINS: Final = 4  # auth methods other than AppRole, and identities, which older releases would not enforce
+LOCK_DELEGATIONS: Final = 4  # a node may keep a file's locks in memory, until another node recalls them
 SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
 REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which older releases would misread
 LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free in a repair

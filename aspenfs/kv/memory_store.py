@@ -125,6 +125,10 @@ class MemoryStore:
         while self._run_for_integer(self.engine.compact_command(revision)):
             pass
 
+    @property
+    def abandoned_total(self) -> int:
+        return 0
+
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
         return True
 

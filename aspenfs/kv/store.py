@@ -149,6 +149,12 @@ class Store(Protocol):
     async def compact(self, revision: int) -> None:
         """Drops the history below `revision`, on all nodes."""
 
+    @property
+    def abandoned_total(self) -> int:
+        """How many proposals of this node have failed with an unknown outcome. Such a one may still take
+        effect, but not after a later proposal of this node.
+        """
+
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
         """Whether local reads of these inodes of `files/` (None: of any key) see every committed change.
 

@@ -372,6 +372,14 @@ class Coherence:
                 await self._pause()
         self.drop_old_attributes(inode)
 
+    def poll_all_invalidated(self, inode: int) -> bool:
+        """Does what `wait_all_invalidated` does if that need not wait, and returns whether it has."""
+        kernel = self.kernel
+        if inode in self._getattr_counts or inode in self.spared or not kernel.is_finished(kernel.mark()):
+            return False
+        self.drop_old_attributes(inode)
+        return True
+
     def drop_old_attributes(self, inode: int) -> None:
         """Drops the kernel's attributes of a file that is being opened, if it was invalidated recently: a
         reply that was in flight may have brought the old ones back.

@@ -535,8 +535,14 @@ class FileSystem:
     def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
         """Tries to take a lock without suspending; see `Tree.lock_now`."""
         tree, ino = self.inodes.locate(inode)
-        # After a client's writes, a lock has to wait for their invalidations.
-        return self.coherence.alone and tree.lock_now(ino, wanted, waits=waits)
+        if self.coherence.alone:
+            return tree.lock_now(ino, wanted, waits=waits)
+        # After the writes of another node or a client, a lock has to wait for their invalidations.
+        if not (self.coherence.poll_all_invalidated(inode) and tree.lock_now(ino, wanted, waits=waits)):
+            return False
+        if wanted.handle in self.handles:
+            self.handles[wanted.handle].target.lock_granted()
+        return True
 
     def unlock_now(self, inode: int, owner: Lock) -> bool:
         tree, ino = self.inodes.locate(inode)

@@ -132,6 +132,7 @@ class HostStore:
         self.paused = False  # applies nothing: a slow host
         self.cut = False  # and reaches nobody: a partition
         self.belated: list[Entry] | None = None  # what is proposed while `cut`, and arrives afterwards
+        self.abandoned_total = 0
         self._moved = trio.Event()
 
     @property
@@ -231,6 +232,7 @@ class HostStore:
             if self.belated is not None:
                 self.belated.append(Entry(command, self.node_id, origin))
             await trio.sleep(TIMEOUT_S)
+            self.abandoned_total += 1
             raise errors.NoQuorum("nobody answers")
         if delayed and not self.alone:
             await trio.sleep(self.delay())  # to the leader
@@ -365,6 +367,7 @@ class Host:
         while True:
             await trio.sleep(0.5)
             if self.rounds:
+                await self.tree.locks.round()
                 with suppress(errors.NoQuorum):
                     await self.tree.orphans.round()
                     await self.volume.delegations.round()

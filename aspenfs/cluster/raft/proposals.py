@@ -166,7 +166,7 @@ class ProposalTracker:
         self.unsent: Final[deque[TrackedProposal]] = deque()
         self._sent: dict[tuple[int, int], TrackedProposal] = {}  # by (term, number), in order
         self.size_bytes = 0  # of all tracked commands
-        self.abandoned_count = 0
+        self.abandoned_count = self.abandoned_total = 0  # still tracked; since the start
         self._term = self._count = 0  # of the last proposal sent
         self._acknowledged = 0  # the leader of `_term` has accepted the numbers up to this one
         self._ticks = 0
@@ -334,5 +334,6 @@ class ProposalTracker:
         """
         proposal.abandoned = True
         self.abandoned_count += 1
+        self.abandoned_total += 1
         if error is not None:
             self._completions.append((proposal.done, error))

@@ -333,6 +333,10 @@ class NodeStore:
                 self.pipeline.sync_now()
         return await self.engine.committed(wanted)
 
+    @property
+    def abandoned_total(self) -> int:
+        return self._replica.proposals.abandoned_total
+
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
         return self.health.is_sound and self._replica.can_read(inodes)
 

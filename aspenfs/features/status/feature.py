@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.record import Feature
 
@@ -16,25 +16,23 @@ if TYPE_CHECKING:
 
 
 def _make(resources: Resources) -> ClusterTree:
-    from aspenfs.features.files.service.lock_status import lock_status_rows
+    from aspenfs.features.files.service.lock_status import LockStatus
     from aspenfs.features.files.tree.tree import FilesTree
     from aspenfs.features.status.service import event_stream
     from aspenfs.features.status.tree.tree import ClusterTree
 
     files = resources.part(FilesTree)
-
-    def locks() -> Sequence[Mapping[str, Any]]:
-        return lock_status_rows(files.locks, files.mount.inode_of, resources.node_names())
-
+    locks = LockStatus(files.locks, files.mount.inode_of, resources.node_names)
     return ClusterTree(
         resources.status,
         resources.clock.time_ns,
         resources.uid,
         resources.gid,
-        locks,
+        locks.rows,
         event_stream.make(resources),
         resources.metrics,
         resources.mount,
+        locks.fetch,
     )
 
 

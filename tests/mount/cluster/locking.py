@@ -4,12 +4,15 @@ count KIND PATH TIMES     adds 1 to the number in a file, so often, each time un
 hold KIND PATH            locks, says `locked`, writes each line that it reads (0: cuts the file to
                           nothing), says what came of it
 sqlite PATH TIMES         the same as count, in a database
+keep PATH                 locks and unlocks until its host keeps the lock, says `kept`, and goes on with
+                          that; takes (`lock`) and releases (`unlock`) a flock meanwhile, and says `done`
 circle FIRST SECOND       locks one file, says so, reads a line, and locks the other one
 """
 
 import errno
 import fcntl
 import os
+import select
 import sqlite3
 import struct
 import sys
@@ -53,6 +56,24 @@ def hold(kind: str, path: str) -> None:
             print("written", flush=True)
         except OSError as error:
             print(errno.errorcode[error.errno or 0], flush=True)
+
+
+def keep(path: str) -> None:
+    file = os.open(path, os.O_RDWR)
+
+    def lock_often(times: int) -> None:
+        for _ in range(times):
+            fcntl.lockf(file, fcntl.LOCK_EX)
+            fcntl.lockf(file, fcntl.LOCK_UN)
+
+    lock_often(200)
+    print("kept", flush=True)
+    while True:
+        if select.select([sys.stdin], [], [], 0.2)[0]:
+            lock_often(10)
+            fcntl.flock(file, fcntl.LOCK_EX if sys.stdin.readline() == "lock\n" else fcntl.LOCK_UN)
+            print("done", flush=True)
+        lock_often(1)
 
 
 def sqlite(path: str, times: str) -> None:

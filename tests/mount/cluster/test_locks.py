@@ -139,6 +139,23 @@ def test_a_killed_holder_and_an_interrupted_waiter_leave_nothing_behind(cluster:
     cluster.wait_for(lambda: not member.sh("cat cluster/locks"))
 
 
+def test_a_kept_lock_takes_no_commits_and_other_hosts_meet_only_what_is_held(cluster: Cluster) -> None:
+    first, second, _ = cluster
+    member = cluster.living[-1]
+    first.sh("touch files/f")
+    before = member.call("status")["revision"]
+    with running(first, "keep", "files/f") as holder:
+        assert says(holder) == "kept"
+        assert member.call("status")["revision"] - before < 200
+        assert is_free(second)
+        assert says(holder, "lock") == "done"
+        member.catch_up()
+        assert "held   flock  exclusive  all" in member.sh("cat cluster/locks")
+        assert not is_free(second)
+        assert says(holder, "unlock") == "done"
+        assert is_free(second)
+
+
 def test_a_key_is_locked_as_a_file_is(cluster: Cluster) -> None:
     first, second, _ = cluster
     first.sh("echo 0 > kv/f")

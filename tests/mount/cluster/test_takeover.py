@@ -28,12 +28,18 @@ def test_locks_and_unlinked_files_stay_and_changes_in_the_pause_show(cluster: Cl
         with (other.mountpoint / "files/changed").open("r+") as file:
             file.write("new\n")
 
-    with (files / "lock").open("wb") as lock, (files / "unlinked").open() as unlinked:
+    with (
+        (files / "lock").open("wb") as lock,
+        (files / "kept").open("wb") as kept,
+        (files / "unlinked").open() as unlinked,
+    ):
         changed = os.open(files / "changed", os.O_RDONLY)
         try:
             assert os.pread(changed, 9, 0) == b"old\n"
-            fcntl.flock(lock, fcntl.LOCK_EX)
             other.sh("rm files/unlinked")
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            for operation in (fcntl.LOCK_UN, fcntl.LOCK_EX) * 20:  # the last ones are in memory only
+                fcntl.flock(kept, operation)
             if replace is Node.crash:
                 os.kill(node.pid, signal.SIGSTOP)
                 change()
@@ -44,6 +50,7 @@ def test_locks_and_unlinked_files_stay_and_changes_in_the_pause_show(cluster: Cl
         finally:
             os.close(changed)
         assert is_locked(other, "lock")
+        assert is_locked(other, "kept")
         assert unlinked.read() == "held\n"
         lock.write(b"under the lock")
         lock.flush()

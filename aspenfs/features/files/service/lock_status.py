@@ -3,30 +3,50 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from aspenfs.features.files.core.locks.delegations import is_delegation
 from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.host.display import utc
 from aspenfs.vfs.inodes import INO_BITS
-from aspenfs.vfs.lock_table import END_MAX, Lock
+from aspenfs.vfs.lock_table import END_MAX, Lock, Table
+
+
+class LockStatus:
+    """The rows of `cluster/locks`, with what the holders of lock delegations answered at the last `fetch`."""
+
+    def __init__(
+        self, locks: Locks, inode_of: Callable[[int], int], names: Callable[[], Mapping[int, str]]
+    ) -> None:
+        self._locks, self._inode_of, self._names = locks, inode_of, names
+        self._answers: Mapping[tuple[int, int], Table] = {}
+
+    async def fetch(self) -> None:
+        self._answers = await self._locks.ask_holders()
+
+    def rows(self) -> list[Mapping[str, Any]]:
+        return lock_status_rows(self._locks, self._inode_of, self._names(), self._answers)
 
 
 def lock_status_rows(
-    locks: Locks, inode_of: Callable[[int], int], names: Mapping[int, str]
+    locks: Locks,
+    inode_of: Callable[[int], int],
+    names: Mapping[int, str],
+    answers: Mapping[tuple[int, int], Table] | None = None,
 ) -> list[Mapping[str, Any]]:
     """Returns one row per lock or waiting request, ordered by file. `inode_of` converts an inode of files/ to
-    the number that `ls -i` shows; `names` maps node ids to names.
+    the number that `ls -i` shows; `names` maps node ids to names. `answers` are those of `Locks.ask_holders`.
     """
     return [
         {
             "inode": ino if ino >> INO_BITS else inode_of(ino),  # those of keys are whole already
             "host": names.get(lock.host, f"node {lock.host}"),
             "pid": lock.pid,
-            "state": "waits" if lock.ticket else "held",
-            "kind": "flock" if lock.is_flock else "fcntl",
+            "state": "kept" if is_delegation(lock) else "waits" if lock.ticket else "held",
+            "kind": "any" if is_delegation(lock) else "flock" if lock.is_flock else "fcntl",
             "mode": "exclusive" if lock.is_exclusive else "shared",
             "bytes": _range(lock),
             "since": utc(lock.since),
         }
-        for ino, lock in locks.all()
+        for ino, lock in locks.all(answers)
     ]
 
 

@@ -68,6 +68,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(repeat, ROUND_S, tree.orphans.round)
         nursery.start_soon(repeat, ROUND_S, tree.volume.delegations.round)
+        nursery.start_soon(repeat, ROUND_S, tree.locks.round)
         nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
         nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
@@ -114,7 +115,7 @@ async def hand_over(resources: Resources, tree: FilesTree) -> None:
     """Commits all writes and gives up this node's delegations, like `end`. Its session, and with it its locks
     and orphans, stay for the successor.
     """
-    await _finish(tree, tree.orphans.session.hand_over)
+    await _finish(tree, tree.locks.end_delegations, tree.orphans.session.hand_over)
     tree.gate.update_ledger()
 
 

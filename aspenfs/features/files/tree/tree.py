@@ -115,7 +115,7 @@ class FilesTree(Tree):
         self.gate = WriteBarrier(volume, self.writer, mount, self.is_open, waits_always=sync)
         self.read_gate = self.gate
         self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
-        self.locks = Locks(volume, self.orphans.session, lambda _: self.gate.enter())
+        self.locks = Locks(volume, self.orphans.session, lambda _: self.gate.enter(), self.gate.is_committed)
         self.attributes = AttributeOperations(volume, mount.drop_attributes)
         self.stats = InodeStats(volume, self.attributes, keep_atime=atime)
         self.open_files = OpenFiles(
@@ -395,6 +395,9 @@ class FilesTree(Tree):
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         return self.locks.blocking_lock(ino, wanted)
+
+    async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        return await self.locks.test_lock(ino, wanted)
 
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         return self.locks.released(ino, handle) if handle else self.locks.closed(ino, owner)

@@ -99,6 +99,11 @@ class WriteBarrier:
             await self._write_buffer.finish(each)
         return True
 
+    def is_committed(self) -> bool:
+        """Whether no write is buffered, and all accepted work is committed or lost."""
+        ahead = self._store.ahead
+        return not self._write_buffer.runs and ahead.settled == ahead.position
+
     async def before_write_check(self, ino: int) -> None:
         """Recalls a file from another holder before a write checks its mode. This is skipped within a split
         append: its first part has passed the check, and the wait would tear it.

@@ -51,7 +51,13 @@ class KeyLocks:
             await self.locks.unlock(inode.locked_as, owner)
 
     def blocking_lock(self, inode: FileInode, number: int, wanted: Lock) -> Lock | None:
-        return self.locks.blocking_lock(inode.locked_as if self.may_have(inode) else KEYS | number, wanted)
+        return self.locks.blocking_lock(self._file(inode, number), wanted)
+
+    async def test_lock(self, inode: FileInode, number: int, wanted: Lock) -> Lock | None:
+        return await self.locks.test_lock(self._file(inode, number), wanted)
+
+    def _file(self, inode: FileInode, number: int) -> int:
+        return inode.locked_as if self.may_have(inode) else KEYS | number
 
     def release_locks(self, inode: FileInode, owner: int, handle: int) -> Signal | None:
         if not self.may_have(inode):

@@ -256,6 +256,10 @@ class KVTree(Tree):
         locks, found, number = self._lockable(ino)
         return locks.blocking_lock(found, number, wanted)
 
+    async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        locks, found, number = self._lockable(ino)
+        return await locks.test_lock(found, number, wanted)
+
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         found = self.space.inodes.by_ino.get(ino)
         if self.space.locks is None or not isinstance(found, FileInode):

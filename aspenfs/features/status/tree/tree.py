@@ -19,7 +19,7 @@ files use these keys, all of which may be missing:
 import json
 import os
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -158,6 +158,7 @@ FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
 _NAMES: Final = tuple(FILES)
 STREAM: Final = b"stream"  # not listed: `grep -r` and `cp -r` would never get to its end
 _STREAM_INO: Final = SUBDIRECTORY - 1
+_LOCKS_INO: Final = ROOT + 1 + _NAMES.index(LOCKS)
 
 
 _KEPT_NS: Final = 1_000_000_000
@@ -209,10 +210,12 @@ class ClusterTree(Tree):
         stream: EventStream | None = None,
         metrics: Callable[[], Mapping[str, Any]] | None = None,
         mount: Mount | None = None,
+        fetch_locks: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Takes the functions that supply the files' data. `metrics`, if given, replaces the metrics in the
-        status.
+        status. `fetch_locks` brings `locks` up to date with other nodes, before that file is opened.
         """
+        self._fetch_locks = fetch_locks
         self._stream, self._metrics, self.mount = stream, metrics, mount or Mount()
         self.status, self.locks, self._time_ns = status, locks, time_ns
         self._uid, self._gid = uid, gid
@@ -304,6 +307,8 @@ class ClusterTree(Tree):
             if caller.uid not in (0, self._uid):  # -o uid= shows the kernel another owner
                 raise errors.AccessDenied("events name what only root and the daemon's user may see")
             return await open_stream(self.stream)
+        if ino == _LOCKS_INO and self._fetch_locks is not None:
+            await self._fetch_locks()
         told, content = self._made.get(ino), self.made(ino, anew=True).content
         if told is not None and len(content) > len(told.content):
             await self.mount.extend(ino, content)

@@ -14,7 +14,16 @@ from aspenfs import errors, limits
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import OwnGrants
 from aspenfs.features.files.core.delegations.policy import DelegationPolicy
-from aspenfs.features.files.core.delegations.recalls import BUSY, COMMIT, DONE, FAILED, LEAVE, RECALL
+from aspenfs.features.files.core.delegations.recalls import (
+    BUSY,
+    COMMIT,
+    DONE,
+    FAILED,
+    LEAVE,
+    LIST_LOCKS,
+    RECALL,
+    RECALL_LOCKS,
+)
 from aspenfs.features.files.core.ports import VolumePort
 from aspenfs.seams import PeerRequests
 
@@ -36,19 +45,44 @@ class DelegationsPort(Protocol):
     async def end_closed(self) -> None: ...
 
 
+class LocksPort(Protocol):
+    """The part of `Locks` that `RecallHandler` uses."""
+
+    async def give_back(self, ino: int) -> None: ...
+    def delegated_rows(self) -> list[tuple[int, bytes]]: ...
+
+
 class RecallHandler:
-    """Serves the RECALL, COMMIT and LEAVE requests of other nodes. `recalls` counts the recalls received."""
+    """Serves the requests of other nodes that `recalls.py` names. `recalls` counts the recalls received."""
 
     def __init__(self, volume: VolumePort, delegations: DelegationsPort) -> None:
         self._volume, self._store, self._delegations = volume, volume.store, delegations
         self._own, self._policy = delegations.own, delegations.policy
         self._reads: dict[int, int] = {}  # inode -> COMMIT requests in a row that found nothing to commit
+        self._peers: PeerRequests | None = None
         self.recalls = 0
 
     def register(self, peers: PeerRequests) -> None:
         peers.handle(RECALL, self.answer_recall)
         peers.handle(COMMIT, self.answer_commit)
         peers.handle(LEAVE, self.answer_leave)
+        self._peers = peers
+
+    def serve_locks(self, locks: LocksPort) -> None:
+        """Serves the requests about lock delegations too, if this node has peers."""
+
+        async def recall(sender: int, ino: Any) -> int:
+            if type(ino) is not int or not 0 < ino < 1 << 63:
+                raise errors.InvalidArgument("a recall of locks names a file")
+            self.recalls += 1
+            return await self._in_time(partial(locks.give_back, ino))
+
+        async def list_locks(sender: int, body: Any) -> list[tuple[int, bytes]]:
+            return locks.delegated_rows()
+
+        if self._peers is not None:
+            self._peers.handle(RECALL_LOCKS, recall)
+            self._peers.handle(LIST_LOCKS, list_locks)
 
     async def answer_recall(self, sender: int, body: Any) -> int:
         """Releases the requested inodes. Replies DONE once the release is committed, after all

@@ -7,12 +7,14 @@ A node tries three things in turn (docs/dev/design/delegations.md, "Recall"):
 3. Force: it revokes the lease of the holder's writer row. That is safe at any moment, but loses the holder's
    uncommitted changes.
 
+A lock delegation is recalled by the first two steps, and never by force (`locks/manager.py`).
+
 The holder's side is in `recall_handler.py`.
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors, limits
 from aspenfs.features.files.core.delegations import grants
@@ -27,6 +29,8 @@ from aspenfs.seams import PeerRequests
 RECALL: Final = "delegation.recall"
 COMMIT: Final = "delegation.commit"
 LEAVE: Final = "delegation.leave"
+RECALL_LOCKS: Final = "delegation.recall_locks"  # the body is the number of a file
+LIST_LOCKS: Final = "delegation.list_locks"  # the answer is a list of files, each with a lock row
 # Answers.
 FAILED, BUSY, DONE = range(3)
 
@@ -69,17 +73,20 @@ class Recalls:
         """Sends a request to a grant's holder, repeating it while the reply is BUSY. Returns the last reply,
         or FAILED if there is none.
         """
-        answer, body = FAILED, (grant.number, list(inodes))
-        if self._peers is not None:
-            for _ in range(limits.RECALL_REQUESTS_MAX):
-                try:
-                    timeout_s = limits.RECALL_REQUEST_MS / 1000
-                    answer = await self._peers.request(grant.holder, kind, body, timeout_s=timeout_s)
-                except errors.AspenError:
-                    return FAILED
-                if answer != BUSY:
-                    break
+        for _ in range(limits.RECALL_REQUESTS_MAX):
+            answer: int = await self.send(grant.holder, kind, (grant.number, list(inodes)))
+            if answer != BUSY:
+                break
         return answer
+
+    async def send(self, holder: int, kind: str, body: object) -> Any:
+        """Sends one request to a holder. Returns its reply, or FAILED if there is none."""
+        if self._peers is not None:
+            with suppress(errors.AspenError):
+                return await self._peers.request(
+                    holder, kind, body, timeout_s=limits.RECALL_REQUEST_MS / 1000
+                )
+        return FAILED
 
     async def ask_to_leave(self, node: int) -> None:
         """Lets a node commit its accepted work before it is removed. Gives up on one that does not reply."""

@@ -1,4 +1,4 @@
-"""The queued changes to one file's locks: requests, releases and deadlock checks.
+"""The queued changes to one file's locks: requests, releases, deadlock checks, ends of delegations.
 
 Each defines its effect on the lock table, and what replaces it after a failed commit. The queue is in
 `manager.py`, the conflict rules in `vfs/lock_table.py`.
@@ -7,6 +7,7 @@ Each defines its effect on the lock table, and what replaces it after a failed c
 from collections.abc import Callable
 
 from aspenfs import errors
+from aspenfs.features.files.core.locks.delegations import holders_to_recall
 from aspenfs.kv.types import Compare
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import LOCKS_MAX
@@ -55,9 +56,13 @@ class LockChange:
             self.over.set()
 
 
+class DelegationEnd(LockChange):
+    """Gives this node's delegation back, if it has one: its locks move from memory into its row."""
+
+
 class LockRequest(LockChange):
     """A request for a lock. After its commit it has an `error`, or is granted, or waits with
-    `wanted.ticket`.
+    `wanted.ticket`, or `needs_recall` and has changed nothing.
     """
 
     def __init__(self, wanted: Lock, *, waits: bool) -> None:
@@ -65,13 +70,17 @@ class LockRequest(LockChange):
         self.wanted, self.waits = wanted, waits
         self.before: Table | None = None  # the table without it
         self.error: errors.AspenError | None = None
-        self.is_dropped = False
+        self.is_dropped = self.needs_recall = False
+        self.awaits_delegations = False  # it is woken by every change of the rows, not only by its grant
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         if self.is_dropped:
             return table
         self.before, self.error, wanted = table, None, self.wanted._replace(ticket=0)
         self.wanted = wanted
+        self.needs_recall = not self.waits and bool(holders_to_recall(table, wanted))
+        if self.needs_recall:
+            return table
         blocking_lock = blocking_locks(table, wanted)
         if not blocking_lock and not (self.waits and earlier_requests(table, wanted)):
             after = with_lock(table, wanted)

@@ -19,6 +19,7 @@ from aspenfs.features.files.core.layout import (
     lock_prefix,
     session_key,
 )
+from aspenfs.features.files.core.locks.delegations import is_delegation
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.kv.types import (
     EQUAL,
@@ -37,15 +38,15 @@ from aspenfs.vfs.lock_table import Lock, Table
 FORMAT: Final = 1
 _HEAD: Final = struct.Struct("<BBq")  # format, whether anybody waits, revision that made the session
 _LOCK: Final = struct.Struct("<QQqqqqIB")  # owner, handle, start, end, since, ticket, pid, kind
-_FLOCK, _EXCLUSIVE = 1, 2
+_FLOCK, _EXCLUSIVE, _DELEGATION = 1, 2, 4  # the owner of a delegation is stored without its sign
 
 
 def pack(session: int, table: Sequence[Lock]) -> bytes:
     """Encodes one node's locks on a file as a row."""
     parts = [_HEAD.pack(FORMAT, any(lock.ticket for lock in table), session)]
     for _, owner, is_flock, is_exclusive, start, end, handle, pid, since, ticket in table:
-        kind = is_flock * _FLOCK | is_exclusive * _EXCLUSIVE
-        parts.append(_LOCK.pack(owner, handle, start, end, since, ticket, pid, kind))
+        kind = is_flock * _FLOCK | is_exclusive * _EXCLUSIVE | (owner < 0) * _DELEGATION
+        parts.append(_LOCK.pack(abs(owner), handle, start, end, since, ticket, pid, kind))
     return b"".join(parts)
 
 
@@ -55,11 +56,17 @@ def unpack(host: int, value: bytes) -> tuple[int, Table]:
         raise errors.NotSupported(f"locks of format {value[0]}")
     table = tuple(
         Lock(
-            host, owner, bool(kind & _FLOCK), bool(kind & _EXCLUSIVE), start, end, handle, pid, since, ticket
+            host, -owner if kind & _DELEGATION else owner, bool(kind & _FLOCK), bool(kind & _EXCLUSIVE),
+            start, end, handle, pid, since, ticket,
         )
         for owner, handle, start, end, since, ticket, pid, kind in _LOCK.iter_unpack(value[_HEAD.size :])
-    )
+    )  # fmt: skip
     return _HEAD.unpack_from(value)[2], table
+
+
+def has_delegation(value: bytes) -> bool:
+    """Whether a row stands for a delegation. It is faster than `unpack`."""
+    return bool(value[-1] & _DELEGATION)
 
 
 class LockRows(NamedTuple):
@@ -75,6 +82,11 @@ class LockRows(NamedTuple):
     parts: dict[int, Table]
     counted: frozenset[int]
     table: Table
+
+    def delegation(self, host: int) -> Table:
+        """Returns the entries of a node's delegation; none if its row has the locks themselves."""
+        part = self.parts.get(host, ())
+        return part if part and is_delegation(part[0]) else ()
 
     def compares(self) -> list[Compare]:
         """Returns compares that hold while the file has exactly these lock rows."""
