@@ -27,6 +27,10 @@ from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
 from aspenfs.features.files.core.delegations.manager import Delegations, InflightInodes
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
 from aspenfs.features.files.core.delegations.recalls import COMMIT, DONE, RECALL, Recalls
+from aspenfs.features.files.core.locks import changes as lock_changes
+from aspenfs.features.files.core.locks import manager as lock_manager
+from aspenfs.features.files.core.locks.delegations import LockDelegations
+from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
 from aspenfs.kv import dedup, levels, snapshots
 from aspenfs.kv.engine import Engine
@@ -45,6 +49,7 @@ from aspenfs.sim.simulation import SimPlan, SimResult, plan, run
 from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix
 from aspenfs.sim.workloads.key_value import KvMix
+from aspenfs.sim.workloads.locks import LockMix
 
 Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there meanwhile)
 
@@ -76,6 +81,7 @@ class Sabotage:
     limits: RaftLimits | None = None
     files: FileMix | None = None
     snapshots: bool = False
+    locks: LockMix | None = None
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -122,7 +128,13 @@ def adjusted(chosen: SimPlan, sabotage: Sabotage) -> SimPlan:
         chosen = replace(chosen, settings=settings)
     if sabotage.files:  # proposals that time out are repeated, or stay in doubt
         chosen = replace(chosen, settings=replace(chosen.settings, proposal_timeout_ms=500))
-    return replace(chosen, swarm=FaultMix(sabotage.kinds, sabotage.gap_ns), mix=mix, files=sabotage.files)
+    return replace(
+        chosen,
+        swarm=FaultMix(sabotage.kinds, sabotage.gap_ns),
+        mix=mix,
+        files=sabotage.files,
+        locks=sabotage.locks,
+    )
 
 
 # --- the broken parts ---
@@ -368,6 +380,13 @@ def _of_files(
 ) -> Sabotage:
     checks = frozenset({f"files-{check}"})
     return Sabotage(name, about, patches, checks, kinds, 1_500 * MS, seeds=200, steps=8_000, files=files)
+
+
+def _of_locks(name: str, about: str, patch: Patch, check: str, *kinds: str, **mix: float) -> Sabotage:
+    files, locks = FileMix(think_s=5.0), replace(LockMix(think_s=1.0), **mix)
+    return Sabotage(
+        name, about, [patch], frozenset({check}), kinds, 1_500 * MS, steps=6_000, files=files, locks=locks
+    )
 
 
 _right_extended = snapshots.extended
@@ -763,6 +782,55 @@ _ALL: Final = (
         (SimMemberStore, "require_level", _any_level_will_do),
         {"snapshots-release", "snapshots-copy"},
         "upgrade",
+    ),
+    _of_locks(
+        "shared-covers-exclusive",
+        "a node grants an exclusive lock under a shared delegation",
+        (lock_manager, "covers", lambda delegation, locks: not any(lock.ticket for lock in locks)),
+        "locks-exclusion",
+        roaming=1.0,
+    ),
+    _of_locks(
+        "delegation-beside-holders",
+        "a node takes a delegation although other nodes have locks",
+        (LockDelegations, "may_take", lambda *_, **__: True),
+        "locks-exclusion",
+        roaming=1.0,
+    ),
+    _of_locks(
+        "delegation-drops-locks",
+        "the locks under a delegation are forgotten",
+        (Locks, "_recorded", lambda *_: ()),
+        "locks-exclusion",
+    ),
+    _of_locks(
+        "delegation-refuses",
+        "a request that does not wait fails because of a mere delegation",
+        (lock_changes, "holders_to_recall", lambda *_: []),
+        "locks-refused",
+        waiting=0.0,
+    ),
+    _of_locks(
+        "delegation-never-ends",
+        "a holder ignores the requests that wait in the rows",
+        (lock_manager, "is_in_demand", lambda *_: False),
+        "locks-order",
+        waiting=1.0,
+    ),
+    _of_locks(
+        "cut-off-holder-grants",
+        "a holder grants locks without a lease",
+        (SimMemberStore, "is_current", lambda *_: True),
+        "locks-session",
+        "exile",
+        reading=1.0,
+    ),
+    _of_locks(
+        "unlock-before-commit",
+        "an unlock under a delegation does not wait for the writes",
+        (WriteBarrier, "is_committed", lambda *_: True),
+        "locks-commit",
+        reading=0.0,
     ),
 )
 

@@ -25,6 +25,7 @@ from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, log_uniform
 from aspenfs.sim.workloads.files import FileMix, FileWorkload
 from aspenfs.sim.workloads.key_value import KvMix, KvWorkload
+from aspenfs.sim.workloads.locks import LockMix, LockWorkload
 from aspenfs.sim.workloads.snapshots import SnapshotWorkload
 from aspenfs.sim.workloads.topics import TopicWorkload
 from aspenfs.sim.world import SimSettings
@@ -48,6 +49,7 @@ class SimPlan:
     topics: bool = False  # producers and consumers of a topic run too
     files: FileMix | None = None  # programs use files/ too
     snapshots: bool = False  # are taken, read and deleted too; it needs `files`
+    locks: LockMix | None = None  # programs lock files too; it needs `files`
 
 
 @dataclass(slots=True)
@@ -61,7 +63,7 @@ class SimResult:
     operations: int = 0
     terms: int = 0
     virtual_ns: int = 0
-    figures: dict[str, int] = field(default_factory=dict)  # of delegations and snapshots
+    figures: dict[str, int] = field(default_factory=dict)  # of delegations, snapshots and locks
     transcript: str = ""  # its hash
 
     @property
@@ -70,12 +72,18 @@ class SimResult:
 
 
 def plan(
-    seed: int, steps: int, nodes: int = 0, topics: bool = False, files: bool = False, snapshots: bool = False
+    seed: int,
+    steps: int,
+    nodes: int = 0,
+    topics: bool = False,
+    files: bool = False,
+    snapshots: bool = False,
+    locks: bool = False,
 ) -> SimPlan:
     """Derives the parameters of a run from `seed`. If `nodes` is 0, the seed also chooses the
-    cluster's size. `snapshots` implies `files`.
+    cluster's size. `snapshots` and `locks` imply `files`.
     """
-    files = files or snapshots
+    files = files or snapshots or locks
     rng = RandomStreams(seed).stream("swarm")
     chosen = rng.choice((1, 3, 3, 3, 5))
     kinds = tuple(kind for kind in KINDS if rng.random() < 0.4)
@@ -90,6 +98,8 @@ def plan(
     swarm = FaultMix(kinds + ("exile",) * rng.choice((0, 4, 10)), swarm.gap_ns + SECOND // 2, voters_min=2)
     nodes = max(nodes or chosen, 3)
     with_files = SimPlan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
+    if locks:
+        with_files = _with_locks(with_files, RandomStreams(seed).stream("lock mix"))
     if not snapshots:
         return with_files
     kinds = swarm.kinds + ("crash_in_deletion",) * rng.choice((2, 6)) + (UPGRADE,) * 8 * (UPGRADE in kinds)
@@ -149,6 +159,18 @@ def _file_mix(rng: random.Random) -> FileMix:
     )
 
 
+def _with_locks(chosen: SimPlan, rng: random.Random) -> SimPlan:
+    """Adds lock programs to a plan with files, and slows the other programs to leave them more steps."""
+    assert chosen.files is not None
+    mix = LockMix(
+        roaming=log_uniform(rng, 0.05, 1),
+        reading=rng.choice((0.2, 0.5, 0.9)),
+        waiting=rng.choice((0.0, 0.5, 0.5, 1.0)),
+        think_s=log_uniform(rng, 0.2, 3),
+    )
+    return replace(chosen, files=replace(chosen.files, think_s=1.0), locks=mix)
+
+
 def run(
     plan: SimPlan, sink: Sink | None = None, watch: Callable[[SimCluster], object] | None = None
 ) -> SimResult:
@@ -186,6 +208,7 @@ class Simulation:
         self.topics = TopicWorkload(self.cluster, streams)
         self.files = FileWorkload(self.cluster, streams, plan.files or FileMix())
         self.snapshots = SnapshotWorkload(self.cluster, streams, self.files)
+        self.locks = LockWorkload(self.cluster, streams, self.files, plan.locks or LockMix())
         self.cluster.trace(
             f"seed {plan.seed} nodes {plan.nodes} faults {','.join(plan.swarm.kinds)} "
             f"every {plan.swarm.gap_ns // MS} ms"
@@ -198,6 +221,8 @@ class Simulation:
             self.topics.start()
         if self.plan.snapshots:
             self.snapshots.start()
+        if self.plan.locks:
+            self.locks.start()
         if self.plan.files:
             self.files.start()
         scheduler = self.cluster.scheduler
@@ -220,6 +245,7 @@ class Simulation:
         self.topics.stop()
         self._until("topics", 10 * ANSWERED_WITHIN_NS, lambda: not self.topics.busy)
         self._until("files", ANSWERED_WITHIN_NS, lambda: not self.files.busy)
+        self._until("locks", ANSWERED_WITHIN_NS, lambda: not self.locks.busy)
         self._probe()
         if UPGRADE in self.plan.swarm.kinds:
             self._until("level", ANSWERED_WITHIN_NS, self._has_newest_level)
@@ -318,7 +344,7 @@ class Simulation:
         result.events, result.virtual_ns = cluster.scheduler.events, cluster.scheduler.now_ns
         result.committed, result.operations = cluster.invariants.commit, self.workload.operations()
         result.operations += len(self.topics.published) + len(self.files.history)
-        result.figures = self.files.figures() + self.snapshots.figures
+        result.figures = self.files.figures() + self.snapshots.figures + self.locks.all_figures()
         result.terms = len(cluster.invariants.leaders)
         result.transcript = cluster.transcript_hash()
 

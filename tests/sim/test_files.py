@@ -42,6 +42,12 @@ def test_runs_accept_recall_revoke_and_lose(nowsync: float) -> None:
     assert not missing
 
 
+def test_locks_keep_their_promises_with_and_without_delegations() -> None:
+    result = run(plan(3, 5_000, locks=True))
+    assert not result.failed, f"{result.message}\ntools/stress simulate --locks --seed 3 --steps 5000"
+    assert result.figures["locks"] > result.figures["locks_without_commit"] > 0
+
+
 def test_a_damaged_row_fails_the_run() -> None:
     with Scenario(1) as scenario:
         scenario.put(scenario.leader(), layout.inode_key(layout.ROOT), b"no inode")

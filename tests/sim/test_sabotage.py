@@ -18,6 +18,10 @@ pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
 # The seed at which a search begins, where earlier seeds miss the mistake. A stale number only costs time.
 FIRST_SEED = {
+    "cut-off-holder-grants": 8,
+    "delegation-beside-holders": 10,
+    "delegation-drops-locks": 3,
+    "delegation-never-ends": 3,
     "deletion-dies-with-process": 4,
     "drop-shared-rows": 7,
     "former-holder-answers": 6,
@@ -27,6 +31,7 @@ FIRST_SEED = {
     "level-during-change": 4,
     "propose-again-at-once": 8,
     "read-lease-before-index": 3,
+    "shared-covers-exclusive": 4,
     "silent-loss": 3,
     "snapshot-below-level": 3,
 }

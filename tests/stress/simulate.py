@@ -39,6 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--topics", action="store_true", help="with producers and consumers of a topic")
     parser.add_argument("--files", action="store_true", help="with programs in files/, under delegations")
     parser.add_argument("--snapshots", action="store_true", help="with snapshots; implies --files")
+    parser.add_argument("--locks", action="store_true", help="with file locks; implies --files")
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--transcript", type=Path)
     parser.add_argument("--keep-going", action="store_true")
@@ -64,7 +65,13 @@ def run(arguments: argparse.Namespace) -> int:
 
 def plan_of(arguments: argparse.Namespace, seed: int) -> SimPlan:
     return plan(
-        seed, arguments.steps, arguments.nodes, arguments.topics, arguments.files, arguments.snapshots
+        seed,
+        arguments.steps,
+        arguments.nodes,
+        arguments.topics,
+        arguments.files,
+        arguments.snapshots,
+        arguments.locks,
     )
 
 
@@ -117,6 +124,7 @@ def show(chosen: SimPlan, result: SimResult) -> None:
         options += " --topics" if chosen.topics else ""
         options += " --files" if chosen.files else ""
         options += " --snapshots" if chosen.snapshots else ""
+        options += " --locks" if chosen.locks else ""
         console.print(f"again: tools/stress simulate {options}")
     else:
         console.print("[green]all promises kept[/]")

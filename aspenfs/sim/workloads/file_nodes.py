@@ -77,6 +77,12 @@ class SimMemberStore(ProcessTasks):
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation], origin: object = None) -> Any:
         return await self._execute(self.process.engine.txn_command(compares, then, ())[0], origin)
 
+    async def lease_grant(self, ttl_ms: int) -> int:
+        return int(await self._execute(self.process.engine.grant_command(ttl_ms), None))
+
+    async def lease_keepalive(self, lease: int) -> None:
+        await self._execute(self.process.engine.keepalive_command(lease), None)
+
     async def lease_revoke(self, lease: int) -> None:
         await self._execute(self.process.engine.revoke_command(lease), None)
 
@@ -88,6 +94,10 @@ class SimMemberStore(ProcessTasks):
             return await self.process.engine.committed(revision)
         await self.ahead.drain()
         return self.revision
+
+    @property
+    def abandoned_total(self) -> int:
+        return self.process.replica.proposals.abandoned_total
 
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
         return self.process.replica.can_read(inodes)

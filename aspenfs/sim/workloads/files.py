@@ -32,7 +32,8 @@ _PROGRAMS: Final = 2  # on each host
 _LOG: Final = b"log"
 _LOG_BYTES_MAX: Final = 8_000  # a longer one would become a chunk
 _CALLS_AN_EPOCH: Final = 100  # names are used for one epoch: short histories are quick to decide
-FAILURES: Final = (errors.ClusterError, errors.Lost, errors.NoSpace, errors.Overloaded, errors.Conflict)
+_LOSSES: Final = (errors.Lost, errors.LockLost)  # a write under a lost lock ends the whole writer epoch
+FAILURES: Final = (errors.ClusterError, *_LOSSES, errors.NoSpace, errors.Overloaded, errors.Conflict)
 
 Name = tuple[int, bytes]  # in a directory
 
@@ -269,7 +270,7 @@ class SimProgram:
         last = self._ahead.position
         try:
             await self._descriptor.sync(False)
-        except errors.Lost:
+        except _LOSSES:
             self._synced = self._ahead.settled
             raise
         if not self._workload.checker.has_committed(self.host, self._synced, last):
