@@ -20,6 +20,7 @@ from typing import IO, Any, Final
 
 FRAME: Final = struct.Struct(">?I")  # is a request, bytes that follow
 SIZE: Final = struct.Struct(">q")
+GZIP_LEVEL: Final = 4  # for source code a fifth less time than the usual 6, and 3 % more bytes
 _PIECE_BYTES: Final = 64 * 1024
 _POINTER_BYTES_MAX: Final = 1024
 _ZIP_TIMES_S: Final = (315532800, 4354819199)  # the format has the years 1980 to 2107
@@ -57,7 +58,7 @@ def _members(source: tarfile.TarFile) -> Iterator[Member]:
 
 def _write_tar(source: tarfile.TarFile, output: IO[bytes]) -> None:
     with (
-        gzip.GzipFile("", "wb", 6, output, mtime=0) as packed,
+        gzip.GzipFile("", "wb", GZIP_LEVEL, output, mtime=0) as packed,
         tarfile.open(fileobj=packed, mode="w|", encoding="utf-8", pax_headers=source.pax_headers) as archive,
     ):
         for member, content in _members(source):

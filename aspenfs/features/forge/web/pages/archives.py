@@ -53,7 +53,10 @@ async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str,
         if place.repository.lfs.oids(limit=1):
             code, cause = await _write_with_lfs(place, commit, path, [form, *arguments], sink), ""
         else:
-            code, cause = await stream_git(path, [*arguments, f"--format={form}"], sink, niceness=NICENESS)
+            level = [] if form == "zip" else [f"-{archive_process.GZIP_LEVEL}"]
+            code, cause = await stream_git(
+                path, [*arguments, f"--format={form}", *level], sink, niceness=NICENESS
+            )
     if code:
         raise errors.Unavailable(f"git archive failed: {cause.strip()[:200] or code}")
 
