@@ -32,12 +32,11 @@ KEPT_AT: Final = b"v/q"
 DELETED: Final = b"v/d"
 
 # The rows that snapshots have. Not among them: secrets, topics, hooks, members; sessions, locks, quotas and
-# the trash of files/; and a repository's garbage collection, mirrors, and the uploads and locks of Git LFS.
+# the trash of files/; and a repository's garbage collection, mirrors, former names, and the uploads and
+# locks of Git LFS.
 _KEYSPACES: Final = frozenset((keys.KEYS, b"d/"))
 _KINDS: Final = frozenset(
-    [b"f/%c" % kind for kind in b"idxe"]
-    + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbk"]
-    + [b"g/L", b"g/Q"]
+    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTI"]
 )
 _REFERENCES: Final = b"f/b"
 _DIGEST_BYTES: Final = 32

@@ -66,12 +66,13 @@ class Taken(Hosted):
         self.store.txn = overtaken
 
 
-def test_snapshots_have_each_kind_of_row_but_mirrors_and_the_state_of_gc() -> None:
+def test_snapshots_have_each_kind_of_row_that_is_part_of_a_repository() -> None:
     """A new kind needs a decision, and a feature level if snapshots are to have it."""
     kept = {kind for kind in KINDS if snapshots.is_in_snapshots(kind + b"id")}
-    assert KINDS - kept == {rows.MIRROR, rows.COLLECTION}  # a mirror's address may have a password
+    passing = {rows.COLLECTION, rows.REDIRECT, rows.LFS_UPLOAD, rows.LFS_LOCK}
+    assert KINDS - kept == passing | {rows.MIRROR}  # a mirror's address may have a password
     copied = {rows.NAME, rows.SETTINGS, rows.CHANGES, rows.COUNTS, rows.PACK, rows.LOOSE, rows.PART}
-    assert kept == copied | set(rows.PLAIN)
+    assert kept == copied | {*rows.PLAIN, rows.LFS_OBJECT, rows.LFS_PART}
 
 
 def test_the_engine_and_the_forge_find_the_same_chunks_in_a_row() -> None:
