@@ -13,6 +13,7 @@ from tests.mount.broken.sitecustomize import BUG
 from tests.mount.mounting import ROOT, Mount, alive, wait_for
 from tests.mount.networks import without_mounts
 from tests.mount.processes import Service
+from tests.sizes import long_only
 
 pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
@@ -50,6 +51,7 @@ def test_mount_right_after_umount_waits_for_the_daemon_that_ends(own_mount: Moun
     assert own_mount.is_mounted()
 
 
+@long_only
 def test_who_still_has_the_mount_after_umount_is_named(own_mount: Mount) -> None:
     """A mount namespace that was made while it was mounted has a copy of it, and the daemon serves that."""
     script = f"{without_mounts(but=own_mount.mountpoint)}; echo; read x"

@@ -104,6 +104,7 @@ def test_a_prefix_has_one_cluster_and_nothing_leaks(hosts: Cluster, bucket: Buck
             node.call(method, **params)
 
 
+@long_only
 def test_moves_survive_a_full_store_and_a_kill(hosts: Cluster, store: Rclone, proxy: Proxy) -> None:
     node, second = hosts[1], "s3://chunks/second"
     proxy.always = lambda request: (full if "/objects/" in request.path else healthy)(request)

@@ -13,7 +13,7 @@ import pytest
 from tests.mount.mounting import Mount, alive, wait_for
 from tests.mount.posix.calls import touch
 from tests.mount.snapshot import differences, snapshot
-from tests.sizes import sized
+from tests.sizes import cases, sized
 
 
 def build(root: Path) -> None:
@@ -59,7 +59,7 @@ def assert_checked(mount: Mount) -> None:
     mount.assert_healthy()
 
 
-@pytest.mark.parametrize("end", ["umount", "SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize("end", cases("umount", "SIGKILL", long=["SIGTERM"]))
 def test_the_tree_is_the_same_after_a_remount(own_mount: Mount, end: str) -> None:
     root = own_mount.mountpoint / "files"
     build(root)

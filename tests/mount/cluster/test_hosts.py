@@ -119,6 +119,7 @@ def test_a_host_that_listens_at_an_address_it_lost_says_what_to_do(
     third.start()
 
 
+@long_only
 def test_a_clone_of_a_host_is_refused_and_named_and_the_host_goes_on(
     cluster: Cluster, network: HostNetwork
 ) -> None:

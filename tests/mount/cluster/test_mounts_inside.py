@@ -108,6 +108,7 @@ def test_mounts_inside_stay_when_a_second_host_joins(pair: Cluster, environment:
         inhabitant.communicate()
 
 
+@long_only
 def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster) -> None:
     pair.start()
     first, second = pair

@@ -7,13 +7,14 @@ from tests.chunks.bucket.servers import Rclone, SeaweedFS
 from tests.mount.clusters import Cluster
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
-from tests.sizes import sized
+from tests.sizes import long_only, sized
 
 SMALL_LOG = True
 URL = "s3://chunks/demo"
 SIZE = sized(28, long=40) * MIB  # of a file; a cache holds 16
 
 
+@long_only
 def test_a_cluster_outgrows_its_hosts() -> None:
     with SeaweedFS() as store, Cluster(4, network=ProxyNetwork(4)) as cluster, ThreadPoolExecutor() as pool:
         first, second, third, spare = cluster

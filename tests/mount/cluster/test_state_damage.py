@@ -8,6 +8,7 @@ import pytest
 from tests.cluster.state.old_state import compact
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
+from tests.sizes import cases
 
 pytestmark = pytest.mark.mount
 WELL_S = 60.0
@@ -21,10 +22,10 @@ def is_sealed(node: Node) -> bool:
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [
-        (b"sound and safe", b"sound and sage"),  # the value of a row
-        (b"a-name-of-its-own", b"b-name-of-its-own"),  # the key of one: the tree is out of order
-    ],
+    cases(
+        (b"a-name-of-its-own", b"b-name-of-its-own"),  # the key of a row: the tree is out of order
+        long=[(b"sound and safe", b"sound and sage")],  # the value of one
+    ),
 )
 def test_what_is_damaged_comes_from_another_node(cluster: Cluster, old: bytes, new: bytes) -> None:
     first, second, third = cluster

@@ -9,6 +9,7 @@ import pytest
 
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import read_pid, wait_for
+from tests.sizes import long_only
 
 SMALL_LOG = True
 
@@ -89,6 +90,7 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
         os.fsync(lost.fileno())  # each loss is reported once
 
 
+@long_only
 def test_a_lock_that_is_lost_in_a_long_pause_is_reported(cluster: Cluster) -> None:
     node = next(each for each in cluster if each is not cluster.wait_leader())
     other = next(each for each in cluster if each is not node)
