@@ -17,7 +17,14 @@ from aspenfs.chunks.core.locations import Location
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.catalog import ObjectCatalog
 from aspenfs.chunks.objects.rows import manifest_key
-from aspenfs.limits import KIB, OBJECT_AHEAD_BYTES, OBJECT_RANGE_BYTES, OBJECT_READS_MAX, SMALL_CHUNK_BYTES
+from aspenfs.limits import (
+    KIB,
+    OBJECT_AHEAD_BYTES,
+    OBJECT_QUEUE_MAX,
+    OBJECT_RANGE_BYTES,
+    OBJECT_READS_MAX,
+    SMALL_CHUNK_BYTES,
+)
 
 UNREAD_S: Final = 5.0  # a prefetched chunk that stays unread this long is moved to the disk
 _UNREAD_BYTES_MAX: Final = OBJECT_AHEAD_BYTES * 3 // 2
@@ -32,6 +39,29 @@ class _Request:
         self.done = trio.Event()
         self.chunks: dict[bytes, bytes] = {}
         self.error: errors.BucketError | None = None
+
+
+class CacheAdmission:
+    """Keeps the objects of a long sequential read out of the disk cache until they are requested again.
+
+    Such a read is often the only one, as by a backup, and would evict chunks that are in use.
+    """
+
+    def __init__(self, objects_max: int = OBJECT_QUEUE_MAX) -> None:
+        self._objects_max = objects_max
+        self._is_admitted: OrderedDict[bytes, bool] = OrderedDict()  # by the objects of long reads
+
+    def note_request(self, object_id: bytes, *, is_long_read: bool) -> None:
+        known = self._is_admitted
+        if object_id in known:
+            known[object_id] = True
+        elif is_long_read and len(known) < self._objects_max:
+            known[object_id] = False
+        elif is_long_read:  # admitted, or repeated reads of more objects than are remembered would cache none
+            known.popitem(last=False)
+
+    def admits(self, object_id: bytes) -> bool:
+        return self._is_admitted.get(object_id, True)
 
 
 class ObjectReader:
@@ -50,6 +80,7 @@ class ObjectReader:
         self._unread: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # with the time of arrival
         self._unread_bytes = 0
         self._missed: dict[bytes, Location] = {}  # by object: the latest chunk that a reader waited for
+        self.admission = CacheAdmission()
         self._background = trio.CapacityLimiter(OBJECT_READS_MAX)
         self.failure: errors.BucketError | None = None  # of the latest request
         self._failed = b""  # a chunk of that request
@@ -61,7 +92,7 @@ class ObjectReader:
         """
         data = self._take(digest) or self._chunks.recall(digest)
         if data is None and digest not in self._requests:
-            self._start({digest: location}, is_ahead=False)
+            self._start({digest: location}, is_ahead=False, is_long_read=False)
             ahead = [*ahead, *self._neighbours(location)]
         self.read_ahead([other for other in ahead if other != digest])
         if data is not None:
@@ -76,13 +107,15 @@ class ObjectReader:
     def read_ahead(self, digests: Sequence[bytes]) -> None:
         digests = digests[: max(0, _REQUESTED_MAX - len(self._requests))]
         located = {digest: at for digest in digests if (at := self._catalog.location(digest))}
-        if sum(at.length for at in located.values()) >= OBJECT_RANGE_BYTES:
+        is_long_read = sum(at.length for at in located.values()) >= OBJECT_RANGE_BYTES
+        if is_long_read:
             located |= self._rest_of_object(next(reversed(located.values())))
         for run in _runs(item for item in located.items() if not self._is_near(item[0])):
-            self._start(run, is_ahead=True)
+            self._start(run, is_ahead=True, is_long_read=is_long_read)
 
     def _is_near(self, digest: bytes) -> bool:
-        return digest in self._requests or digest in self._unread or self._chunks.has(digest)
+        is_in_memory = digest in self._unread or self._chunks.recall(digest) is not None
+        return is_in_memory or digest in self._requests or self._chunks.has(digest)
 
     def _rest_of_object(self, last: Location) -> dict[bytes, Location]:
         """Returns the chunks after `last` in its object.
@@ -116,7 +149,8 @@ class ObjectReader:
             or (is_small and other.length < SMALL_CHUNK_BYTES)
         ]
 
-    def _start(self, wanted: dict[bytes, Location], *, is_ahead: bool) -> None:
+    def _start(self, wanted: dict[bytes, Location], *, is_ahead: bool, is_long_read: bool) -> None:
+        self.admission.note_request(next(iter(wanted.values())).object, is_long_read=is_long_read)
         request = _Request(wanted)
         self._requests.update(dict.fromkeys(wanted, request))
         self._nursery.start_soon(self._perform, request, is_ahead)

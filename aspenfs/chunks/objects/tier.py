@@ -25,7 +25,7 @@ from aspenfs.chunks.objects.bypass import ReplicationBypass
 from aspenfs.chunks.objects.cache import IDLE_S, DiskCache, DiskSize
 from aspenfs.chunks.objects.catalog import ObjectCatalog
 from aspenfs.chunks.objects.collector import ObjectCollector
-from aspenfs.chunks.objects.reader import ObjectReader
+from aspenfs.chunks.objects.reader import UNREAD_S, ObjectReader
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication.push import Recipients
 from aspenfs.chunks.replication.replicator import ChunkReplicator
@@ -74,6 +74,7 @@ class BucketTier:
         self._inodes: dict[bytes, set[int]] = {}  # the inverse
         self._to_sweep: set[int] = set()  # the targets since the last sweep
         self._recent: deque[bytes] = deque()
+        self._streamed: deque[tuple[bytes, float]] = deque()  # not written to the disk; with a deadline
         self.waits = 0  # of writers, for a full cache
         nursery.start_soon(self.uploader.run)
         nursery.start_soon(repeat, IDLE_S, self.cache.step)
@@ -81,6 +82,7 @@ class BucketTier:
         for step in (self.backlog.step, self.collector.step, self.collector.sample, self.reader.spill):
             nursery.start_soon(repeat, PERIOD_S, step)
         nursery.start_soon(repeat, PERIOD_S, self._unborrow)
+        nursery.start_soon(repeat, PERIOD_S, self._keep_stream_ends)
         nursery.start_soon(repeat, generations.PERIOD_S, self.generations.step)
         nursery.start_soon(repeat, 5 * PERIOD_S, self.reader.probe)
 
@@ -222,6 +224,19 @@ class BucketTier:
         if not self.cache.is_full:
             self._replicator.fetcher.keep(digest, data)
 
+    async def _keep_stream_ends(self) -> None:
+        """Moves the chunks that a long read has left in memory to the disk.
+
+        Otherwise memory would serve each repetition, and the disk would never get them.
+        """
+        chunk_store = self._replicator.chunk_store
+        while self._streamed and self._streamed[0][1] <= trio.current_time():
+            digest, _ = self._streamed.popleft()
+            if data := chunk_store.recall(digest):
+                self._keep(digest, data)
+                chunk_store.release(digest)
+                await trio.lowlevel.checkpoint()
+
     async def fetch(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
         catalog = self.catalog
         while True:
@@ -252,7 +267,10 @@ class BucketTier:
                 f"chunk {digest.hex()} is missing or damaged in {self.catalog.url(location.place)}/"
                 f"{rows.name_of(location.object)}: run `aspen check`"
             )
-        self._keep(digest, data)
+        if self.reader.admission.admits(location.object):
+            self._keep(digest, data)
+        else:
+            self._streamed.append((digest, trio.current_time() + UNREAD_S))
         self._replicator.chunk_store.remember(digest, data)
         self._recent.append(digest)
         if len(self._recent) > _RECENT_MAX:

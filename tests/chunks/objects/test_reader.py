@@ -10,6 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.objects import rows
+from aspenfs.chunks.objects.reader import UNREAD_S, CacheAdmission
 from aspenfs.chunks.objects.tier import SWEEP_S
 from aspenfs.features.files.core.read_ahead import ReadAhead
 from aspenfs.kv.types import delete
@@ -34,6 +35,30 @@ async def test_a_sequential_reader_is_served_by_parallel_requests_and_a_random_o
                 assert await s[1].read(b"f", number * MIB, MIB) == piece
         assert s.bucket.requests["get"] < 16
         assert s[1].objects.figures()["objects_downloaded_bytes_total"] // MIB == 3 + 32
+
+
+@virtual
+async def test_a_long_read_is_cached_when_it_is_repeated():
+    async with site(cache_bytes=256 * MIB) as s:
+        pieces, cached = chunks(64, size=MIB), []
+        await s.store(f=pieces)
+        for _ in range(2):
+            for number, piece in enumerate(pieces):
+                assert await s[1].read(b"f", number * MIB, MIB) == piece
+            await trio.sleep(UNREAD_S + 2)
+            cached.append([number for number, piece in enumerate(pieces) if s[1].has(piece)])
+        assert cached == [[*range(16), *range(32, 64)], [*range(64)]]
+        assert s[1].objects.figures()["objects_downloaded_bytes_total"] // MIB == 64 + 16
+
+
+def test_repeated_reads_of_more_objects_than_are_remembered_get_cached_too():
+    admission, missing = CacheAdmission(4), [bytes([number]) for number in range(32)]
+    for _ in range(6):
+        for name in missing.copy():
+            admission.note_request(name, is_long_read=True)
+            if admission.admits(name):
+                missing.remove(name)
+    assert not missing
 
 
 @virtual
