@@ -1,9 +1,9 @@
 """Measures requests to a node's HTTP addresses.
 
 A node alone with one secret of 1 KiB, read with a token by clients of their own processes that ask again as
-soon as they are answered: over the unix socket, TCP and HTTPS; beside them `sys/seal-status`, which needs no
-keys, and the metrics address. Then how long a small file takes to be written meanwhile, and what the first
-request costs in time and memory. The ways take turns in each round.
+soon as they are answered: over the unix socket and HTTPS; beside them `sys/seal-status`, which needs no keys,
+and the metrics address. Then how long a small file takes to be written meanwhile, and what the first request
+costs in time and memory. The ways take turns in each round. `tools/bench vault` measures plain TCP.
 """
 
 import argparse
@@ -109,10 +109,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(wanted: argparse.Namespace) -> None:
-    tcp, tls, metrics, directory = free_port(), free_port(), free_port(), scratch()
+    tls, metrics, directory = free_port(), free_port(), scratch()
     make(directory / "a", "localhost")
     certificate = f"{directory}/a.crt"
-    plain = new_mount(f"http=127.0.0.1:{tcp},metrics=127.0.0.1:{metrics}").start()
+    plain = new_mount(f"metrics=127.0.0.1:{metrics}").start()
     secured = new_mount(f"http=127.0.0.1:{tls},http_cert={certificate},http_key={directory}/a.key").start()
     local, secret = str(plain.state / "http.sock"), "/v1/secret/data/app"
     before, began = memory_mib(plain.pid, field="VmRSS"), time.perf_counter()
@@ -128,7 +128,6 @@ def run(wanted: argparse.Namespace) -> None:
         tokens[mount] = made["root_token"]
     ways = [
         (Way("secret, unix socket", local, secret), plain),
-        (Way("secret, TCP", tcp, secret), plain),
         (Way("secret, HTTPS", tls, secret, certificate), secured),
         (Way("sys/seal-status, unix socket", local, "/v1/sys/seal-status"), plain),
         (Way("metrics address", metrics, "/metrics"), plain),
@@ -145,7 +144,7 @@ def run(wanted: argparse.Namespace) -> None:
                 times[way.name, clients] += found
                 rates[way.name, clients].append(len(found) / wanted.seconds)
             write = partial(write_files, place, files[clients], wanted.seconds)
-            load(ways[1][0], tokens[plain], clients, wanted.seconds + 0.5, write)
+            load(ways[0][0], tokens[plain], clients, wanted.seconds + 0.5, write)
     rows = {
         f"{name}, {clients} at once": {"requests/s": rates[name, clients], **quantiles(found)}
         for (name, clients), found in times.items()

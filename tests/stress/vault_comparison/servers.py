@@ -38,6 +38,7 @@ class Server(NamedTuple):
         """Initializes and unseals it, with new mounts of each kind; the root token."""
         made = self.ask("PUT", "sys/init", secret_shares=1, secret_threshold=1)
         self.ask("PUT", "sys/unseal", key=made["keys"][0])
+        assert wait_for(lambda: self.send("GET", "/v1/sys/health", {}, b"").status == 200, 60)
         root = str(made["root_token"])
         for path, settings in {
             "mounts/secret": {"type": "kv", "options": {"version": "2"}},
@@ -100,12 +101,21 @@ def running(command: list[str], environment: Mapping[str, str], log: Path) -> It
 
 
 @contextmanager
-def vault(program: str) -> Iterator[Server]:
+def vault(program: str, *, is_durable: bool = False) -> Iterator[Server]:
+    """Runs a Vault that stores in memory, or with `is_durable` as a raft cluster of one."""
     server = Server(free_port())
     with tempfile.TemporaryDirectory(prefix="aspen-vault-") as name:
         config, log = Path(name, "config.json"), Path(name, "log")
         listener = {"tcp": {"address": f"127.0.0.1:{server.port}", "tls_disable": True}}
-        config.write_text(json.dumps({"storage": {"inmem": {}}, "listener": listener, "disable_mlock": True}))
+        settings = {"storage": {"inmem": {}}, "listener": listener, "disable_mlock": True}
+        if is_durable:
+            listener["tcp"]["cluster_address"] = cluster = f"127.0.0.1:{free_port()}"
+            settings |= {
+                "storage": {"raft": {"path": name, "node_id": "a", "performance_multiplier": "1"}},
+                "api_addr": f"http://127.0.0.1:{server.port}",
+                "cluster_addr": f"https://{cluster}",
+            }
+        config.write_text(json.dumps(settings))
         with running([program, "server", f"-config={config}"], server.environment(Path(name)), log):
             assert wait_for(server.answers, 120), f"Vault did not start:\n{log.read_text()}"
             yield server
