@@ -1,4 +1,4 @@
-"""The daemon's HTTP server, shared by all features: hypercorn on trio, with Starlette routes.
+"""The daemon's HTTP server, shared by all features: h11 on trio, with Starlette routes.
 
 This package decides who may connect and how long a client may take; the routes come from the features. Start
 with `server.py`. The metrics address has a separate, minimal server.

@@ -25,7 +25,7 @@ from aspenfs.limits import (
 )
 
 _RECEIVE_BYTES: Final = 1 << 16
-_BULK_BYTES: Final = 1 << 19  # hypercorn queues ten pieces of a body
+_BULK_BYTES: Final = 1 << 19  # of an upload, read at once
 _ZERO: Final = bytes(4)  # an int, for ioctl(2)
 
 

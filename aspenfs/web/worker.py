@@ -1,33 +1,29 @@
-"""Connects hypercorn's HTTP/1.1 protocol and Starlette's router to client connections.
+"""Serves HTTP/1.1 on client connections: h11 parses the requests, and Starlette's router answers them.
 
-The two libraries take 0.2 s and 4 MiB to import, so `server.py` imports this module when the first client
-connects.
+The two libraries are slow to import, so `server.py` imports this module when the first client connects.
 
-hypercorn's own `TCPServer` is not used. It shields writes and closes from cancellation, so a client that does
-not read would keep the daemon from stopping. It also starts a task for each pause between requests.
+One task serves a connection, and runs its routes. It reads only while a route waits for the body or for the
+client's departure; until then the bytes wait in the kernel. A general ASGI server starts a task and a queue
+for each request, which cost more than most of our requests. Offers to upgrade to HTTP/2 are ignored, because
+its multiplexed requests would bypass the limits of a connection.
 """
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
-from typing import Any, Final, cast
+from typing import Any, Final
+from urllib.parse import unquote
 
 import h11
 import trio
-from hypercorn.app_wrappers import ASGIWrapper
-from hypercorn.config import Config
-from hypercorn.events import Closed, Event, RawData, Updated
-from hypercorn.protocol.h11 import H11Protocol
-from hypercorn.trio.task_group import TaskGroup
-from hypercorn.trio.worker_context import WorkerContext
-from hypercorn.typing import ASGIFramework, ASGIReceiveEvent, ConnectionState
 from starlette.responses import JSONResponse
 from starlette.routing import BaseRoute, Router
 
 from aspenfs.limits import HTTP_HEAD_S, HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_LINGER_S, HTTP_PAUSE_S
 from aspenfs.web.connection import HttpConnection
 from aspenfs.web.connection_limits import ConnectionLimiter
+from aspenfs.web.framing import CONTINUE, ResponseFraming, has_token
 from aspenfs.web.pacer import StepPacer
 
 log = logging.getLogger(__name__)
@@ -37,7 +33,8 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-_REQUESTS_MAX: Final = 1_000_000  # per connection; hypercorn requires a limit
+_CHUNKS_MAX: Final = 16  # of a chunked body, parsed in one step; one read can bring ten thousand
+_UNREAD_MAX: Final = 10  # pieces of a body that its route has left, discarded to keep the connection
 _LONG_PAUSE: Final = "aspenfs.pause_s"  # a key of the scope
 
 
@@ -68,19 +65,9 @@ def lasting_request(scope: Scope, holder: str) -> Iterator[None]:
 
 
 class Worker:
-    """Serves HTTP on accepted connections. Unlike hypercorn's workers, it does not touch signals, processes
-    or logging.
-    """
+    """Serves HTTP on accepted connections."""
 
     def __init__(self, routes: Sequence[BaseRoute]) -> None:
-        self.config = config = Config()
-        config.errorlog = log  # a ready logger; otherwise hypercorn adds its own handler
-        config.accesslog = None
-        config.include_server_header = False
-        config.h11_max_incomplete_size = HTTP_HEADER_BYTES_MAX
-        config.keep_alive_max_requests = _REQUESTS_MAX
-        self.context = WorkerContext(None)
-        self.app = ASGIWrapper(cast(ASGIFramework, self._answer))
         self._pace = StepPacer()
         self._router = Router(routes, redirect_slashes=False, default=_not_found)
 
@@ -88,137 +75,201 @@ class Worker:
         """Serves requests on one connection until it is closed. `connections` is the limiter that admitted
         it.
         """
-        await self._pace.run(_Session(self, client, connections).run())
+        await self._pace.run(self._converse(client, connections))
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await send({"type": "websocket.close"})
-            return
-        client, is_complete = client_of(scope), False
-
-        async def receive_in_time() -> Message:
-            nonlocal is_complete
-            if is_complete:
-                return await receive()  # only a disconnect can follow
-            if _LONG_PAUSE in scope:
-                client.keep_alive()
-            with trio.move_on_after(scope.get(_LONG_PAUSE, HTTP_PAUSE_S)):
-                message = await receive()
-                is_complete = not message.get("more_body", False)
-                return message
-            return {"type": "http.disconnect"}
-
-        async def send_fairly(message: Message) -> None:
-            """Sends a response, adding `Connection: close` while a new client waits, so that busy clients
-            cannot starve it.
-            """
-            if message["type"] == "http.response.start" and scope["state"]["connections"].is_crowded:
-                message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
-            await send(message)
-
-        await self._pace.run(self._router(scope, receive_in_time, send_fairly))
+    async def _converse(self, client: HttpConnection, connections: ConnectionLimiter) -> None:
+        unparsed = await _Exchange(client, connections, b"").run(self._router, is_idle=False)
+        while unparsed is not None:
+            if unparsed:  # the next request may need no wait at all
+                await trio.lowlevel.checkpoint()
+            unparsed = await _Exchange(client, connections, unparsed).run(self._router, is_idle=True)
+        await client.close()
 
 
-class _OnlyHttp1(H11Protocol):
-    """HTTP/1.1 that ignores upgrades to HTTP/2, whose multiplexed requests would bypass the per-connection
-    limits.
-    """
+class _Exchange:
+    """One request and its response. `unparsed` was read from the connection behind the previous request."""
 
-    async def _check_protocol(self, event: h11.Request) -> None:
-        pass
+    def __init__(self, client: HttpConnection, connections: ConnectionLimiter, unparsed: bytes) -> None:
+        self._client, self._connections = client, connections
+        self._parser = h11.Connection(h11.SERVER, HTTP_HEADER_BYTES_MAX)
+        if unparsed:
+            self._parser.receive_data(unparsed)
+        self._scope: Scope = {}
+        self._response = ResponseFraming()
+        self._has_slot = self._is_body_begun = self._is_body_over = False
+        self._is_mute = False  # a write has failed, or a refusal has replaced the route's response
+        self._ended = trio.Event()  # from then on, the route receives "http.disconnect"
 
+    async def run(self, router: Router, *, is_idle: bool) -> bytes | None:
+        """Reads the request and answers it. Returns the bytes behind it, or None if the connection must end.
 
-class _Requests(TaskGroup):
-    """A task group that puts a timeout on the disconnect message with which hypercorn ends a request.
-
-    If a route responds without reading a long body, the body's queue is full. Without the timeout the message
-    would block, and the connection would hold its slot forever.
-    """
-
-    async def spawn_app(self, *arguments: Any, **named: Any) -> Callable[[ASGIReceiveEvent], Awaitable[None]]:
-        put = await super().spawn_app(*arguments, **named)
-
-        async def put_in_time(event: ASGIReceiveEvent) -> None:
-            with trio.move_on_after(HTTP_LINGER_S if event["type"] == "http.disconnect" else inf):
-                await put(event)
-
-        return put_in_time
-
-
-class _Session:
-    """Feeds one connection's bytes into hypercorn's protocol, which starts a task for each request."""
-
-    def __init__(self, worker: Worker, client: HttpConnection, connections: ConnectionLimiter) -> None:
-        self._worker, self._client, self._connections = worker, client, connections
-        self._reading = trio.CancelScope(deadline=trio.current_time() + HTTP_HEAD_S)
-        self._is_answering = False  # it holds a request slot
-        self._is_idle = False  # no byte has been read since the last answer
-
-    async def run(self) -> None:
+        `is_idle`: the connection has had a request, so it may rest for longer before this one.
+        """
+        if (request := await self._read_head(is_idle)) is None:
+            return None
+        self._client.begin_request()
+        await self._connections.begin_request()
+        self._has_slot = True
         try:
-            await self._converse()
+            await self._answer(router, request)
+            if self._response.is_whole and not self._response.closes and not self._is_body_over:
+                await self._discard_body()
         finally:
-            self._end_request()
-        await self._client.close()
+            self._free_slot()
+        if self._response.closes or not self._response.is_whole or not self._is_body_over:
+            return None
+        self._client.end_request()
+        return self._parser.trailing_data[0]
 
-    async def _converse(self) -> None:
-        worker, client = self._worker, self._client
-        async with _Requests() as requests:
-            state = ConnectionState(
-                {"client": client, "connections": self._connections, "free_slot": self._end_request}
-            )
-            protocol = _OnlyHttp1(
-                worker.app,
-                worker.config,
-                worker.context,
-                requests,
-                state,
-                ssl=client.is_secured,
-                client=(client.peer.remote, 0),
-                server=None,
-                send=self._send,
-            )
-            with self._reading, suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                while await self._receive(protocol):
-                    pass
-            await protocol.handle(Closed())
-
-    async def _receive(self, protocol: H11Protocol) -> bool:
-        """Passes the client's next bytes to the protocol. Returns False at the end of the stream."""
-        data = await self._client.read()
-        if self._is_idle:
-            self._is_idle = False
-            self._client.expect_request()
-            self._reading.deadline = trio.current_time() + HTTP_HEAD_S
-        await protocol.handle(RawData(data))
-        return data != b""
-
-    def _end_request(self) -> None:
-        if self._is_answering:
-            self._is_answering = False
+    def _free_slot(self) -> None:
+        if self._has_slot:
+            self._has_slot = False
             self._connections.end_request()
 
-    async def _send(self, event: Event) -> None:
-        """Handles an event from hypercorn's protocol: bytes to send, a change between idle and busy, or a
-        close.
-        """
-        if isinstance(event, RawData):
+    async def _answer(self, router: Router, request: h11.Request) -> None:
+        client, method, version = self._client, request.method.decode().upper(), request.http_version.decode()
+        headers = [(name.lower(), value) for name, value in request.headers.raw_items()]
+        options = b",".join([value for name, value in headers if name == b"connection"])
+        self._response = ResponseFraming(method, version, closes=has_token(options, b"close"))
+        if options and method == "GET" and dict(headers).get(b"upgrade", b"").lower() == b"websocket":
+            await self._refuse(403)
+            return
+        if self._parser.they_are_waiting_for_100_continue:
+            await self._write(CONTINUE)
+        path, _, query = request.target.partition(b"?")
+        self._scope = {
+            "type": "http",
+            "asgi": {"spec_version": "2.1", "version": "3.0"},
+            "http_version": version,
+            "method": method,
+            "scheme": "https" if client.is_secured else "http",
+            "path": unquote(path.decode()),
+            "raw_path": path,
+            "query_string": query,
+            "root_path": "",
+            "headers": headers,
+            "client": (client.peer.remote, 0),
+            "server": None,
+            "state": {"client": client, "connections": self._connections, "free_slot": self._free_slot},
+        }
+        try:
+            await router(self._scope, self._receive, self._send)
+        except* Exception:
+            log.exception("http: a route failed method=%s", method)
+        finally:
+            self._scope = {}  # it refers to this object, and a cycle would keep the body until a collection
+        if not self._response.is_begun:
+            await self._refuse(500)
+        elif not self._response.is_whole:
+            await self._write(self._response.release())
+
+    # --- the request ---
+
+    async def _read(self, deadline_s: float) -> bool:
+        """Passes the client's next bytes or their end to the parser. Returns False on a timeout or error."""
+        with trio.CancelScope(deadline=deadline_s):
             try:
-                if event.data:
-                    await self._client.write(event.data)
+                self._parser.receive_data(await self._client.read())
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                self._reading.cancel()
-        elif isinstance(event, Updated) and event.idle:
-            self._is_idle, self._reading.deadline = True, trio.current_time() + HTTP_IDLE_S
-            self._client.end_request()
-            self._end_request()
-        elif isinstance(event, Updated):
-            self._is_idle, self._reading.deadline = False, inf
-            self._client.begin_request()
-            await self._connections.begin_request()  # in the task that reads, so the body waits in the kernel
-            self._is_answering = True
+                return False
+            return True
+        return False
+
+    async def _read_head(self, is_idle: bool) -> h11.Request | None:
+        deadline_s = trio.current_time() + (HTTP_IDLE_S if is_idle else HTTP_HEAD_S)
+        try:
+            while (event := self._parser.next_event()) is h11.NEED_DATA:
+                if not await self._read(deadline_s):
+                    return None
+                if is_idle:
+                    is_idle, deadline_s = False, trio.current_time() + HTTP_HEAD_S
+                    self._client.expect_request()
+        except h11.RemoteProtocolError as error:
+            await self._refuse(error.error_status_hint)
+            return None
+        return event if type(event) is h11.Request else None
+
+    async def _receive(self) -> Message:
+        """Returns the next piece of the body, and after the last one waits for the client's departure.
+
+        Only one task of a route may call it at a time. A cancellation loses nothing.
+        """
+        if not self._is_body_over:
+            if (piece := await self._read_body()) is not None:
+                return {"type": "http.request", "body": piece, "more_body": not self._is_body_over}
+        elif not self._ended.is_set() and not self._parser.trailing_data[0]:
+            await self._read(inf)
+            if not self._parser.trailing_data[0]:  # else another request has come, and waits in the kernel
+                self._ended.set()
+        await self._ended.wait()
+        return {"type": "http.disconnect"}
+
+    async def _read_body(self) -> bytes | None:
+        """Returns the next piece of the body. Returns None, and gives up the connection, if the body is
+        malformed, cut short or late.
+        """
+        if self._is_body_begun:  # what is buffered needs no wait
+            await trio.lowlevel.checkpoint()
+        if _LONG_PAUSE in self._scope:
+            self._client.keep_alive()
+        self._is_body_begun = True
+        deadline_s = trio.current_time() + self._scope.get(_LONG_PAUSE, HTTP_PAUSE_S)
+        chunks: list[bytes] = []
+        try:
+            while True:
+                if type(event := self._parser.next_event()) is h11.Data:
+                    chunks.append(event.data)
+                    if len(chunks) < _CHUNKS_MAX:
+                        continue
+                self._is_body_over = type(event) is h11.EndOfMessage
+                if chunks or self._is_body_over:
+                    return b"".join(chunks)
+                if not await self._read(deadline_s):
+                    break
+        except h11.RemoteProtocolError as error:
+            await self._refuse(error.error_status_hint)
+        self._is_body_over = self._response.closes = True
+        self._ended.set()
+        return None
+
+    async def _discard_body(self) -> None:
+        with trio.move_on_after(HTTP_LINGER_S):
+            for _ in range(_UNREAD_MAX):
+                if await self._read_body() is None or self._is_body_over:
+                    return
+
+    # --- the response ---
+
+    async def _send(self, message: Message) -> None:
+        response = self._response
+        if self._is_mute:
+            return
+        if message["type"] == "http.response.start":
+            response.closes |= self._connections.is_crowded  # else busy clients could starve the new one
+            await self._write(response.head(message["status"], message.get("headers", ())))
         else:
-            self._reading.cancel()
+            await self._write(response.body(message.get("body", b""), is_last=not message.get("more_body")))
+            if response.is_whole:
+                self._ended.set()
+
+    async def _refuse(self, status: int) -> None:
+        """Answers with `status` alone and ends the connection, unless a response has begun."""
+        if not self._response.is_begun:
+            self._response.closes = True
+            self._response.head(status, [(b"content-length", b"0")])
+            await self._write(self._response.release())
+            self._is_mute = True
+
+    async def _write(self, data: bytes) -> None:
+        if data and not self._is_mute:
+            try:
+                await self._client.write(data)
+            except (trio.BrokenResourceError, trio.ClosedResourceError):
+                self._is_mute = self._response.closes = True
+                self._ended.set()
+            except trio.Cancelled:
+                self._response.closes = True  # the bytes may be cut anywhere
+                raise
 
 
 async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:

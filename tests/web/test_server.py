@@ -194,18 +194,18 @@ import logging, signal, sys, trio
 from aspenfs.web.server import HttpServer
 logging.basicConfig(level="WARNING")
 def state():
-    loggers = [logging.getLogger(name) for name in ("", "hypercorn", "hypercorn.error", "hypercorn.access")]
+    loggers = [logging.getLogger(name) for name in ("", "aspenfs.web.worker")]
     return (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT),
             [(logger.handlers, logger.level) for logger in loggers])
 async def main():
     async with trio.open_nursery() as nursery:
         port = await nursery.start(HttpServer(list).serve_tcp, "127.0.0.1:0")
         before = state()
-        assert not [name for name in sys.modules if name.startswith(("hypercorn", "starlette"))]
+        assert not [name for name in sys.modules if name.startswith(("h11", "starlette"))]
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
             await stream.send_all(b"GET / HTTP/1.1\\r\\nHost: x\\r\\n\\r\\n")
             assert (await stream.receive_some(99)).startswith(b"HTTP/1.1 404")
-        assert "hypercorn" in sys.modules
+        assert "h11" in sys.modules
         assert state() == before
         nursery.cancel_scope.cancel()
 trio.run(main)
