@@ -14,6 +14,7 @@ from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRespo
 
 _HEADERS: Final = {"cache-control": "no-store"}
 _JSON: Final = "application/json"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 
 _STATUS: Final[Sequence[tuple[type[errors.AspenError], int]]] = (
     (errors.InvalidArgument, 400),
@@ -95,5 +96,4 @@ def _envelope(response: SecretsResponse) -> Mapping[str, Any]:
 
 
 def _json(status: int, value: Mapping[str, Any]) -> HTTPResponse:
-    text = json.dumps(value, separators=(",", ":"), allow_nan=False)
-    return HTTPResponse(text.encode() + b"\n", status, _HEADERS, _JSON)
+    return HTTPResponse(_ENCODER.encode(value).encode() + b"\n", status, _HEADERS, _JSON)

@@ -5,13 +5,13 @@ Authorization and the handlers, including those of sys/, are behind `features/se
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import trio
-from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.responses import Response as HTTPResponse
 from starlette.routing import BaseRoute, Mount
@@ -45,6 +45,7 @@ _MERGE_PATCH: Final = "application/merge-patch+json"
 _OCSP: Final = "application/ocsp-request"
 _OCSP_CHARS_MIN: Final = 64  # of a request in base64; what is shorter is a path
 _ROOT_NAMESPACE: Final = ("", "root")
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
 class VaultBackend(Protocol):
@@ -88,7 +89,8 @@ class VaultApi:
 
     async def _answer(self, scope: Scope, receive: Receive) -> HTTPResponse:
         body = await self._bodies.receive(receive)  # also where none belongs: else the connection has to end
-        headers = Headers(scope=scope)
+        # Of a repeated header the first counts, as in Starlette's slower `Headers`.
+        headers = {name.decode(): value.decode("latin-1") for name, value in reversed(scope["headers"])}
         operation, path, data = _parse_request(scope, headers, body)
         misplaced = _misplaced(scope, operation, path, body)
 
@@ -126,7 +128,9 @@ async def _cancel_on_disconnect(
     return found
 
 
-def _parse_request(scope: Scope, headers: Headers, body: bytes) -> tuple[SecretsOperation, str, JSON]:
+def _parse_request(
+    scope: Scope, headers: Mapping[str, str], body: bytes
+) -> tuple[SecretsOperation, str, JSON]:
     """Returns the operation, path and fields of an HTTP request.
 
     Raises InvalidArgument, TooLarge or HTTPException if the request is malformed or not allowed.
@@ -168,7 +172,7 @@ def _misplaced(scope: Scope, operation: SecretsOperation, path: str, body: bytes
     return f"these fields were ignored, because they belong in the {place}: {listed(names)}" if names else ""
 
 
-def check_headers(headers: Headers) -> None:
+def check_headers(headers: Mapping[str, str]) -> None:
     """Refuses namespaces and web pages. Raises InvalidArgument or HTTPException."""
     if headers.get("x-vault-namespace", "").strip().strip("/") not in _ROOT_NAMESPACE:
         raise InvalidArgument("X-Vault-Namespace: there are no namespaces here; leave the header out")
@@ -187,7 +191,7 @@ def _path(raw: bytes) -> tuple[str, bool]:
         path = unquote_to_bytes(raw).decode()
     except UnicodeDecodeError:
         raise InvalidArgument("the path is not UTF-8") from None
-    if any(character < " " or character == "\x7f" for character in path):
+    if _CONTROL.search(path):
         raise InvalidArgument("the path has control characters")
     path = _whole_ocsp(path.removeprefix(PREFIX))
     segments = [segment for segment in path.split("/") if segment]
@@ -212,6 +216,8 @@ def parse_query(text: bytes) -> JSON:
     """Parses a query string; a repeated field becomes a list. Raises InvalidArgument if it is not UTF-8 or
     has too many fields.
     """
+    if not text:
+        return {}
     try:
         pairs = parse_qsl(
             text.decode(), keep_blank_values=True, errors="strict", max_num_fields=HTTP_QUERY_FIELDS_MAX
@@ -231,7 +237,7 @@ def parse_query(text: bytes) -> JSON:
     return found
 
 
-def credentials(scope: Scope, headers: Headers) -> CallerCredentials:
+def credentials(scope: Scope, headers: Mapping[str, str]) -> CallerCredentials:
     """Returns the token of a request, and what its connection shows of the client."""
     token = headers.get("x-vault-token", "").strip()
     if not token:
@@ -256,5 +262,5 @@ def _lacks_certificate(scope: Scope) -> bool:
     return scope.get("scheme") == "https" and not client_of(scope).peer.certificates
 
 
-def _wrap_ttl_s(headers: Headers) -> int:
+def _wrap_ttl_s(headers: Mapping[str, str]) -> int:
     return fields.duration_s({"X-Vault-Wrap-TTL": headers.get("x-vault-wrap-ttl")}, "X-Vault-Wrap-TTL")
