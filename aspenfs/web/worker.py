@@ -80,8 +80,6 @@ class Worker:
     async def _converse(self, client: HttpConnection, connections: ConnectionLimiter) -> None:
         unparsed = await _Exchange(client, connections, b"").run(self._router, is_idle=False)
         while unparsed is not None:
-            if unparsed:  # the next request may need no wait at all
-                await trio.lowlevel.checkpoint()
             unparsed = await _Exchange(client, connections, unparsed).run(self._router, is_idle=True)
         await client.close()
 
@@ -111,6 +109,9 @@ class _Exchange:
         await self._connections.begin_request()
         self._has_slot = True
         try:
+            # Parsing and answering are two steps (`pacer.py`); as one, they doubled the mount's latency.
+            # It is also the only wait of a request that was read together with the previous one.
+            await trio.lowlevel.checkpoint()
             await self._answer(router, request)
             if self._response.is_whole and not self._response.closes and not self._is_body_over:
                 await self._discard_body()
