@@ -1,7 +1,7 @@
 """Turns a response into the bytes of HTTP/1.1 (RFC 9112 §4 to §7), without I/O.
 
-Requests are parsed by h11, in `worker.py`. Its writer is not used, because it takes as long as a secret's
-lookup, decryption and audit record together.
+Requests are parsed by h11, in `worker.py`. Its writer is not used, because it copies and checks the headers
+several times, and needs three events for the shortest response.
 """
 
 import re
