@@ -4,7 +4,7 @@ The two libraries are slow to import, so `server.py` imports this module when th
 
 One task serves a connection, and runs its routes. It reads only while a route waits for the body or for the
 client's departure; until then the bytes wait in the kernel. A general ASGI server starts a task and a queue
-for each request, which add half to the cost of a short one. Offers to upgrade to HTTP/2 are ignored, because
+for each request, which make a short one a third more costly. Offers to upgrade to HTTP/2 are ignored, since
 its multiplexed requests would bypass the limits of a connection.
 """
 
