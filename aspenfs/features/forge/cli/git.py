@@ -8,6 +8,11 @@ from aspenfs.console.output import Failure
 from aspenfs.features.forge.core.remotes import REPOSITORY_VARIABLES
 
 
+def git_variables(more: Mapping[str, str]) -> dict[str, str]:
+    """Returns the caller's environment with `more`, and without what leads git to another repository."""
+    return {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES} | {**more}
+
+
 def run_git(
     directory: str,
     *arguments: str,
@@ -19,11 +24,10 @@ def run_git(
 
     `environment` has more variables.
     """
-    inherited = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
     try:
         done = subprocess.run(
             ["git", "-C", directory, *arguments],
-            env={**inherited, **environment},
+            env=git_variables(environment),
             input=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL if quiet else None,

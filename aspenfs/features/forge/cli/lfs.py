@@ -11,9 +11,9 @@ from pathlib import Path
 
 from aspenfs import errors
 from aspenfs.console.output import Failure
+from aspenfs.features.forge.cli.git import git_variables, run_git
 from aspenfs.features.forge.core.lfs import copying, pointers
 from aspenfs.features.forge.core.lfs.pointers import Pointer
-from aspenfs.features.forge.core.remotes import REPOSITORY_VARIABLES
 
 
 def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) -> list[str]:
@@ -21,15 +21,11 @@ def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) ->
 
     Returns a note if some are still missing. `environment` has more variables for git.
     """
-    variables = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
-    variables |= environment
 
     def git(directory: str, *arguments: str, stdin: bytes = b"") -> bytes:
-        command = ["git", "-C", directory, *arguments]
-        done = subprocess.run(command, env=variables, input=stdin, stdout=subprocess.PIPE, check=False)
-        if done.returncode:
+        if (output := run_git(directory, *arguments, stdin=stdin, environment=environment)) is None:
             raise Failure("git could not list the files of Git LFS", advice="run `aspen forge fsck`")
-        return done.stdout
+        return output
 
     def lacking(wanted: Sequence[Pointer]) -> list[Pointer]:
         return [one for one in wanted if not _is_object(Path(path), one)]
@@ -47,7 +43,7 @@ def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) ->
                 git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
                 fetch = ["git", "--git-dir", scratch, *copying.options(source), *copying.FETCH]
                 shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway
-                subprocess.run(fetch, cwd=scratch, env=variables, stdout=shown, check=False)
+                subprocess.run(fetch, cwd=scratch, env=git_variables(environment), stdout=shown, check=False)
                 for pointer in group:
                     if _is_object(Path(scratch), pointer):
                         _store(Path(scratch), Path(path), pointer)

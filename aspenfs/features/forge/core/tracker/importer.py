@@ -445,9 +445,7 @@ class Importer(IssueStore):
             author = entry.resolved_by or self._who.name
             event = ItemEvent(f"thread-{action}", author, self._now_ns, {"thread": str(number)})
         else:
-            start = self.key(rows.THREAD, item.number)
-            last = self.store.range(start, kv.prefix_end(start), limit=1, keys_only=True, reverse=True)
-            number = 1 + (int.from_bytes(last[0][0][-4:]) if last else 0)
+            number = self.thread_count(item.number) + 1
             revision = max((one.number for one in item.revisions if one.commit == entry.commit), default=0)
             anchor = entry.anchor._replace(revision=revision)
             thread = ReviewThread(number, anchor, entry.author, entry.created_ns)
