@@ -42,9 +42,8 @@ class RepositoryCopy:
                     job.report.bytes += stored.size
         async for oid, row in rows_below(job.old, rows.LFS_OBJECT + old_id, job.report, _PAGE_ROWS):
             large = read_object(row.value)._replace(unneeded_ns=0)
-            await self._add(
-                rows.LFS_OBJECT, oid, row._replace(value=large.pack())
-            )  # a sweep finds parts by it
+            # The object comes first, because a sweep finds its parts by it.
+            await self._add(rows.LFS_OBJECT, oid, row._replace(value=large.pack()))
             await self._copy(rows.LFS_PART, large.upload)
             job.report.bytes += large.size
         for kind in (rows.CHANGES, *rows.PLAIN):
