@@ -177,6 +177,13 @@ def create(t, n):
     yield t.loop([os.path.join(d, f"f{i}") for i in range(n)], create_file)
 
 
+@workload(100, "open without O_EXCL, write close")
+def create_plain(t, n):
+    d = t.fresh()
+    yield
+    yield create_files(t, d, n, CREATE & ~os.O_EXCL)
+
+
 @workload(60, "open write fsync close")
 def create_fsync(t, n):
     d = t.fresh()
