@@ -108,7 +108,7 @@ END
 # The digest of all that the environment is made from; part is run or dev.
 environment_digest() {
     local locks=(requirements-build.lock requirements.lock tools/build_tap.py aspenfs/fuse/tap.c)
-    if [ "$1" = dev ]; then locks+=(requirements-dev.lock); fi
+    if [ "$1" = dev ]; then locks+=(requirements-dev.lock requirements-iroh.lock); fi
     (cd "$ROOT" && { pwd; "$VENV/bin/python" -VV; cat pyproject.toml "${locks[@]}"; } | sha256sum)
 }
 
@@ -145,7 +145,7 @@ fill_environment() {
     fi
     if [ "$part" = dev ] && [ "$(cat "$VENV/.dev-digest" 2>/dev/null)" != "$(environment_digest dev)" ]; then
         say "installing the locked test tools into .venv"
-        pip_install --require-hashes -r "$ROOT/requirements-dev.lock"
+        pip_install --require-hashes -r "$ROOT/requirements-dev.lock" -r "$ROOT/requirements-iroh.lock"
         quietly "$VENV/bin/python" -m pip check || die "the lock files do not fit together" "tools/lock.py writes them anew"
         environment_digest dev >"$VENV/.dev-digest"
     fi

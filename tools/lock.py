@@ -5,7 +5,8 @@
 
 requirements.lock        what aspenfs runs with
 requirements-build.lock  what its source-only packages (pyfuse3) and itself are built with
-requirements-dev.lock    what the tests run with, beside the first
+requirements-iroh.lock   the extra aspenfs[iroh]
+requirements-dev.lock    what the tests run with, beside the first and the extra
 requirements-servers.lock  object stores for the tests, where conda-forge's builds cannot be installed
 
 The hashes cover every wheel and source archive of a version, so a lock made here holds for each
@@ -75,10 +76,11 @@ def compile_lock(lock: Path, requirements: list[str], constraints: list[Path], o
 def main() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     options = [option for option in sys.argv[1:] if option == "--upgrade"]
-    run, dev = project["project"]["dependencies"], project["project"]["optional-dependencies"]["dev"]
+    run, extras = project["project"]["dependencies"], project["project"]["optional-dependencies"]
     compile_lock(RUN, run, [], options)
     compile_lock(BUILD, [*project["build-system"]["requires"], *BUILD_REQUIREMENTS], [RUN], options)
-    compile_lock(DEV, dev, [RUN, BUILD], options)
+    compile_lock(DEV, extras["dev"], [RUN, BUILD], options)
+    compile_lock(ROOT / "requirements-iroh.lock", extras["iroh"], [RUN], options)
     compile_lock(ROOT / "requirements-servers.lock", SERVERS, [RUN], options)
 
 

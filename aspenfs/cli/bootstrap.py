@@ -44,7 +44,7 @@ class NodeOptions(NamedTuple):
 
 _OPTIONS = (
     click.option("--listen", metavar="HOST:PORT", envvar="ASPEN_LISTEN",
-                 help="Where other nodes connect to; also $ASPEN_LISTEN.  "
+                 help="Where other nodes connect to, with iroh: before it over Iroh; also $ASPEN_LISTEN.  "
                       f"[default: {peer_settings.LISTEN}: every interface]"),
     click.option("--advertise", metavar="HOST:PORT", multiple=True, envvar="ASPEN_ADVERTISE",
                  help="Where they find this node, if that is not where it listens; the best one first; also "
@@ -101,6 +101,10 @@ class NodePlan:
         )
         refuse_existing_node(self.directory, self.options.mountpoint, joining=joining)
         _check_listen(self.settings)
+
+    def addressed(self) -> PeerSettings:
+        """Returns the settings with the node's key in its addresses of Iroh. The directory must exist."""
+        return peer_settings.with_key(self.settings, self.directory.path)
 
     def mount(
         self, meanwhile: Callable[[], object] | None = None, options: MountOptions | None = None
@@ -167,20 +171,27 @@ def _check_listen(settings: PeerSettings) -> None:
     """Raises Failure if the listen address cannot be bound. The daemon would notice only after the node was
     created.
     """
-    where = addresses.parse(settings.listen, listen=True)
-    try:
-        found = socket.getaddrinfo(
-            where.host or None, where.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
-        for family, _, _, _, address in found:
-            if family == socket.AF_INET6 and not where.host:
-                continue  # every interface: IPv4 tells, and IPv6 may be off
-            socket.create_server(address, family=family).close()
-    except OSError as error:
-        raise Failure(
-            f"cannot listen on {settings.listen}: {error.strerror or error}",
-            advice="name another address with --listen HOST:PORT; `ss -ltn` shows who listens where",
-        ) from None
+    for text in settings.listeners:
+        addresses.require_extra([text])
+        where = addresses.parse(text, listen=True)
+        try:
+            found = socket.getaddrinfo(
+                where.host or None, where.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )
+            for family, _, _, _, address in found:
+                if family == socket.AF_INET6 and not where.host:
+                    continue  # every interface: IPv4 tells, and IPv6 may be off
+                if where.is_iroh:
+                    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                        probe.bind(address)
+                else:
+                    socket.create_server(address, family=family).close()
+        except OSError as error:
+            shows = "ss -lun" if where.is_iroh else "ss -ltn"
+            raise Failure(
+                f"cannot listen on {text}: {error.strerror or error}",
+                advice=f"name another address with --listen HOST:PORT; `{shows}` shows who listens where",
+            ) from None
 
 
 class StateDirectorySetup:

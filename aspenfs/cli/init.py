@@ -79,7 +79,7 @@ def init(
             wanted.mount(options=options)
         if chunks is not None:
             _use_store(wanted, chunks, settings.timeout_s)
-    name, listen, advertise, _ = wanted.settings
+    name, listen, advertise, _ = wanted.addressed()
     if as_json:
         print_json(
             {

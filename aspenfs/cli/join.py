@@ -81,7 +81,7 @@ def join(
         with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
             for cause in log_in_after_join(client, _status(wanted) or {}):
                 click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
-    name, listen, advertise, _ = wanted.settings
+    name, listen, advertise, _ = wanted.addressed()
     cluster, mountpoint = joined.identity.name, wanted.options.mountpoint
     if as_json:
         print_json(
@@ -158,7 +158,7 @@ async def _request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool
                 ticket,
                 wanted.directory.path,
                 wanted.settings.name,
-                wanted.settings.advertise,
+                wanted.addressed().advertise,
                 SystemClock(),
                 SystemEntropy(),
                 promote=not learner,

@@ -17,6 +17,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster.peers import addresses
 from aspenfs.control.command import Call, Command
 from aspenfs.control.server import ControlServer
 from aspenfs.daemon.cache_expiry import TICK_S
@@ -140,6 +141,7 @@ class Client:
         """Connects, unless this is a successor, whose programs must not wait for that to use the mount."""
         link, end_s = self._link, trio.current_time() + _FIRST_S
         while "export" not in self._facts:
+            addresses.require_extra(link.credentials.addresses)
             if await link.connect():
                 assert link.attached is not None
                 self._facts["export"] = link.attached.export

@@ -431,7 +431,9 @@ def _address(key: str, text: str) -> str:
     from aspenfs.cluster.peers import addresses  # imported late: it loads trio, which most mounts do not need
 
     try:
-        return str(addresses.parse(text, listen=key == "listen"))
+        if key not in ("listen", "advertise"):
+            return str(addresses.parse_tcp(text, listen=True))
+        return str(addresses.parse(text, listen=key == "listen", own=True))
     except errors.InvalidArgument as error:
         raise errors.InvalidArgument(f"option {key}: {error}") from None
 
@@ -448,13 +450,13 @@ def _metrics(key: str, text: str) -> str:
 def _http(key: str, text: str) -> str:
     if not re.search(r"(^[^:]+|\]):\d+$", text):
         raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:8200; not {text!r}")
-    return _address("listen", text)
+    return _address(key, text)
 
 
 def _etcd(key: str, text: str) -> str:
     if not re.search(r"(^[^:]+|\]):0*[1-9]\d*$", text):
         raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:2379; not {text!r}")
-    return _address("listen", text)
+    return _address(key, text)
 
 
 def _check_tls(name: str, values: Mapping[str, Any], danger: str) -> None:

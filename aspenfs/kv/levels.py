@@ -36,6 +36,7 @@ LOCK_DELEGATIONS: Final = 4  # a node may keep a file's locks in memory, until a
 SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
 REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which older releases would misread
 LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free in a repair
+IROH: Final = 4  # members with addresses of Iroh, at which older releases could not reach them
 
 KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
 

@@ -25,7 +25,7 @@ _READ_BYTES: Final = 4096
 
 def check(text: str) -> str:
     """Returns the normalized HOST:PORT. Raises InvalidArgument unless HOST is a loopback address."""
-    where = addresses.parse(text, listen=True)
+    where = addresses.parse_tcp(text, listen=True)
     if not where.is_loopback:
         raise InvalidArgument(f"{text!r}: metrics are served on a loopback address, such as 127.0.0.1:9420")
     return str(where)

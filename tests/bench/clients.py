@@ -84,7 +84,7 @@ async def relay(port: int, target: str, delay_s: float) -> None:
         try:
             async with (
                 near,
-                await trio.open_tcp_stream(*addresses.parse(target)) as far,
+                await trio.open_tcp_stream(*addresses.parse(target)[:2]) as far,
                 trio.open_nursery() as nursery,
             ):
                 nursery.start_soon(one_way, near, far, nursery.cancel_scope)

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members.manager import Member, MemberManager
+from aspenfs.cluster.peers.addresses import lacks_extra
 from aspenfs.cluster.peers.incarnations import RefusedProcess
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.peers.settings import host_name
@@ -17,6 +18,7 @@ from aspenfs.cluster.raft.clock_rates import RateBounds
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
+from aspenfs.cluster.tunnel import sockets as tunnel
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
 from aspenfs.kv import levels
@@ -295,6 +297,14 @@ def duplicate_process_problems(
         )
         for node, second in refused.items()
     ]
+
+
+def iroh_problems(rows: Sequence[Row]) -> list[ClusterProblem]:
+    """Returns a problem if unreachable members have only addresses of Iroh, which this host lacks."""
+    names = [row["name"] for row in rows if row["state"] == "unreachable" and lacks_extra(row["addresses"])]
+    if not names:
+        return []
+    return [ClusterProblem(f"cannot dial {', '.join(names)}: {tunnel.MISSING}", tunnel.advice())]
 
 
 def _lost_learner(row: Row, label: str) -> ClusterProblem:

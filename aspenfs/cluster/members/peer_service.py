@@ -17,7 +17,7 @@ from aspenfs import errors
 from aspenfs.cluster.consensus.replication_lag import KIND as LAGS
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members.manager import CHANGE, MemberManager
-from aspenfs.cluster.peers import ca, contacts, credentials
+from aspenfs.cluster.peers import addresses, ca, contacts, credentials
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.address_book import MemberContact
 from aspenfs.cluster.peers.admission import JoinServer
@@ -29,6 +29,7 @@ from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.identity import Incarnation
+from aspenfs.kv import levels
 from aspenfs.seams import Clock, Entropy
 
 logger = logging.getLogger(__name__)
@@ -155,6 +156,9 @@ class PeerService:
         made: NodeCredentials = await trio.to_thread.run_sync(
             credentials.establish, self._directory, self._clock, self._entropy
         )
+        if settings.uses_iroh:
+            self._check_iroh()
+            settings = await trio.to_thread.run_sync(peer_settings.with_key, settings, self._directory)
         consensus = self._store.consensus
         network = PeerNetwork(
             made,
@@ -170,7 +174,7 @@ class PeerService:
         network.clients = self._clients
         network.set_members(self._table())
         network.set_level(self._store.level)
-        await self._nursery.start(network.run, [settings.listen])
+        await self._nursery.start(network.run, settings.listeners)
         self._peers.attach(network)
         consensus.connect(network)
         consensus.configuration_changed.append(lambda _: certificates.stir())
@@ -185,9 +189,23 @@ class PeerService:
         else:
             self._nursery.start_soon(self._introduce_with_retries, made)
 
+    def _check_iroh(self) -> None:
+        """Raises UpgradeNeeded if this member is changing to Iroh while another one has an older release."""
+        own = self._members.table().get(self._store.node_id)
+        if own is None or any(map(addresses.is_iroh, own.addresses)) or self._store.level >= levels.IROH:
+            return
+        outdated = [name for check in self._store.level_checks for name in check(levels.IROH)]
+        if outdated and not self._store.alone:
+            raise errors.UpgradeNeeded(
+                f"an iroh: address needs feature level {levels.IROH}: mount without it until this release of "
+                f"aspenfs runs on {', '.join(outdated)}"
+            )
+
     async def _introduce(self, made: NodeCredentials) -> None:
         settings = self.settings
         assert settings is not None
+        if settings.uses_iroh:
+            await self._store.require_level(levels.IROH)
         await self._members.introduce(
             settings.name, settings.advertise, made.name.log_id, self._incarnation.number
         )

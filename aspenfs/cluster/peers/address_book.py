@@ -103,7 +103,7 @@ class AddressBook:
         """Records the greeting of a member that connected from `host`. True if its addresses have changed."""
         advertised, peer = _parse_valid(hello.addresses), hello.node_id
         known = advertised or _parse_valid(self._members[peer].addresses)
-        source = tuple(PeerAddress(host, each.port) for each in known[:1] if not host.startswith(_LOCAL))
+        source = tuple(each._replace(host=host) for each in known[:1] if not host.startswith(_LOCAL))
         self._greeted[peer] = _Greeting(hello.incarnation, advertised, source)
         merged = self._merged(peer)
         if merged == self._addresses.get(peer):

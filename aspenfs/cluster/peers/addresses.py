@@ -1,18 +1,24 @@
-"""Parses the addresses of nodes, and opens and tunes TCP connections to them. The accepted forms:
+"""Parses the addresses of nodes, listens on them, and opens and tunes connections. The accepted forms:
 
 node1.example:7420    192.0.2.7    [2001:db8::7]:7420    2001:db8::7    *:7421 (to listen only)
+
+Each may stand in `iroh:KEY@ADDRESS+RELAY`, which goes through the tunnel (`cluster/tunnel/`). The relay's URL
+is optional, and so is the key in a node's own addresses.
 """
 
 import ipaddress
 import os
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
-from aspenfs.errors import InvalidArgument, PeerUnreachable
+from aspenfs.cluster.tunnel import key as iroh_key
+from aspenfs.cluster.tunnel import sockets as tunnel
+from aspenfs.errors import AspenError, InvalidArgument, PeerUnreachable
 from aspenfs.host import linux
 from aspenfs.host.loopback import is_loopback
 from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_CONNECT_S, PEER_PORT
@@ -20,11 +26,21 @@ from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_CONN
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*\.?", re.ASCII)
 _SCOPED = re.compile(r"[0-9A-Fa-f:.]+%[A-Za-z0-9_.-]{1,15}", re.ASCII)
+_IROH = re.compile(r"iroh:(?:([0-9a-f]{64})@)?([^@+]+)(?:\+(https?://[][A-Za-z0-9_.:/-]+))?")
+
+Accepted = trio.SocketStream | tunnel.TunnelStream
+Listener = trio.SocketListener | tunnel.TunnelListener
 
 
 class PeerAddress(NamedTuple):
     host: str  # a name or a numeric address without brackets; "" is every interface
     port: int  # 0: any free one, to listen only
+    key: str | None = None  # Iroh's public key in hex; "": this node's own, see `with_key`; None: TCP
+    relay: str = ""  # the URL of a relay of Iroh
+
+    @property
+    def is_iroh(self) -> bool:
+        return self.key is not None
 
     @property
     def is_loopback(self) -> bool:
@@ -33,10 +49,37 @@ class PeerAddress(NamedTuple):
 
     def __str__(self) -> str:
         host = self.host or "*"
-        return f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
+        place = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
+        if self.key is None:
+            return place
+        return f"iroh:{self.key and f'{self.key}@'}{place}{self.relay and f'+{self.relay}'}"
 
 
-def parse(text: str, *, listen: bool = False) -> PeerAddress:
+def is_iroh(text: str) -> bool:
+    """Returns whether an address is meant for Iroh. `iroh:7420` is a port of the host called iroh."""
+    return text.startswith("iroh:") and not text[5:].isdigit()
+
+
+def parse(text: str, *, listen: bool = False, own: bool = False) -> PeerAddress:
+    """Parses an address of either kind. With `listen`, port 0 and the host `*` are allowed. With `listen` or
+    `own`, Iroh's key may be missing. Raises InvalidArgument.
+    """
+    if not is_iroh(text):
+        return parse_tcp(text, listen=listen)
+    if not (found := _IROH.fullmatch(text)) or not (found[1] or listen or own):
+        raise InvalidArgument(
+            f"address {text!r}: one of Iroh is iroh:KEY@HOST:PORT, with the 64 hex digits that `aspen member "
+            "list` shows; a relay is named with +https://HOST at its end"
+        )
+    address = parse_tcp(found[2], listen=listen)._replace(key=found[1] or "", relay=found[3] or "")
+    if len(str(address._replace(key="0" * 64))) > PEER_ADDRESS_BYTES_MAX:
+        raise InvalidArgument(f"address {text!r}: longer than {PEER_ADDRESS_BYTES_MAX} bytes with its key")
+    if listen and 0 < address.port < 1024:
+        raise InvalidArgument(f"address {text!r}: Iroh runs without root's rights: choose a port from 1024")
+    return address
+
+
+def parse_tcp(text: str, *, listen: bool = False) -> PeerAddress:
     """Parses HOST[:PORT]. With `listen`, port 0 and the host `*` are allowed. Raises InvalidArgument."""
     host, port = text, ""
     if text.startswith("["):
@@ -76,16 +119,53 @@ def _is_host(host: str) -> bool:
     return len(host) <= 253 and _NAME.fullmatch(host) is not None
 
 
-def parse_all(texts: Iterable[str]) -> tuple[PeerAddress, ...]:
+def parse_all(texts: Iterable[str], *, own: bool = False) -> tuple[PeerAddress, ...]:
     """Parses the addresses of one node. Raises InvalidArgument unless there are 1 to PEER_ADDRESSES_MAX."""
-    found = tuple(dict.fromkeys(parse(text) for text in texts))
+    found = tuple(dict.fromkeys(parse(text, own=own) for text in texts))
     if not 1 <= len(found) <= PEER_ADDRESSES_MAX:
         raise InvalidArgument(f"{len(found)} addresses; a node has 1 to {PEER_ADDRESSES_MAX}")
     return found
 
 
+def lacks_extra(texts: Sequence[str]) -> bool:
+    """Returns whether all these addresses need Iroh, and it is not installed."""
+    return bool(texts) and all(map(is_iroh, texts)) and not tunnel.is_installed()
+
+
+def require_extra(texts: Sequence[str]) -> None:
+    """Raises NotSupported if all these addresses need Iroh, and it is not installed."""
+    if lacks_extra(texts):
+        tunnel.require()
+
+
+def with_key(address: PeerAddress, key_file: Path) -> PeerAddress:
+    """Completes one of this host's own addresses with its key for Iroh, which it creates if need be. Blocks.
+
+    Raises InvalidArgument if the address has another key, and Corrupt.
+    """
+    if not address.is_iroh:
+        return address
+    own = iroh_key.public(iroh_key.load(key_file))
+    if address.key not in ("", own):
+        raise InvalidArgument(f"{address}: {key_file} has another key; write {address._replace(key='')}")
+    return address._replace(key=own)
+
+
+async def listen(address: PeerAddress, key_file: Path) -> Sequence[Listener]:
+    """Listens on an address. Raises OSError, or for Iroh an AspenError if the tunnel cannot start."""
+    if not address.is_iroh:
+        return await trio.open_tcp_listeners(address.port, host=address.host or None)
+    secret = await trio.to_thread.run_sync(iroh_key.load, key_file)
+    return [await tunnel.listen(secret, address.host, address.port, address.relay)]
+
+
 async def connect(address: PeerAddress) -> socket.socket:
     """Returns a connected, non-blocking socket, which the caller must close. Raises PeerUnreachable."""
+    if address.key is not None:
+        try:
+            return await tunnel.connect(address.key, address.host, address.port, address.relay)
+        except (OSError, AspenError) as error:
+            raise PeerUnreachable(f"{address}: {getattr(error, 'strerror', None) or error}") from None
     try:
         with trio.move_on_after(PEER_CONNECT_S):
             stream = await trio.open_tcp_stream(address.host, address.port)
@@ -118,8 +198,10 @@ def tune(sock: socket.socket, *, unsent_bytes: int, silence_ms: int) -> None:
     """Sets the TCP options of a peer connection: no Nagle delay, a short send queue, and keepalives.
 
     The kernel queues at most `unsent_bytes` of unsent data. Data that stays unacknowledged for `silence_ms`
-    ends the connection (tcp(7), TCP_USER_TIMEOUT).
+    ends the connection (tcp(7), TCP_USER_TIMEOUT). A socket of the tunnel has no such options.
     """
+    if sock.family == socket.AF_UNIX:
+        return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, unsent_bytes)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)

@@ -273,6 +273,8 @@ class JoinServer:
             return known.node
         if known.expires_ns <= self._clock.time_ns():
             raise errors.TicketExpired("the ticket is over; make a new one with `aspen ticket create`")
+        if any(map(addresses.is_iroh, candidate.addresses)):
+            await self._store.require_level(levels.IROH)
         node = self._free_id()
         compares, operations = tickets.use(
             candidate.ticket, known, mod_revision, node=node, log_id=candidate.log_id, key=key

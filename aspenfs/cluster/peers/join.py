@@ -85,6 +85,7 @@ async def join(
     """
     check_node_name(name)
     addresses.parse_all(own_addresses)
+    addresses.require_extra(ticket.addresses)
     if ticket.expires_s * _NS_PER_S <= clock.time_ns():
         raise errors.TicketExpired(
             "the ticket is over (or the clock of this host is wrong): make a new one "

@@ -326,9 +326,13 @@ class PeerNetwork:
         `listen` has HOST:PORT texts; the host `*` is every interface. Raises InvalidArgument, or Busy if a
         port is in use.
         """
-        listeners = await open_listeners([addresses.parse(each, listen=True) for each in listen])
+        listeners = await open_listeners(
+            [addresses.parse(each, listen=True) for each in listen], self.credentials.directory
+        )
         try:
-            self.ports = [listener.socket.getsockname()[1] for listener in listeners]
+            self.ports = [
+                one.socket.getsockname()[1] for one in listeners if isinstance(one, trio.SocketListener)
+            ]
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 for link in self._links.values():

@@ -15,6 +15,7 @@ import ssl
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
 import trio
@@ -29,6 +30,7 @@ from aspenfs.cluster.peers.frames import Parts, PeerFrameType, PeerHello, PeerRe
 from aspenfs.cluster.peers.links import UNSENT_BYTES
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.cluster.raft.messages import Message
+from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.errors import AspenError, InvalidArgument, ProtocolError
 from aspenfs.limits import (
     PEER_FRAME_BYTES_MAX,
@@ -216,11 +218,11 @@ class PeerServer:
     def strangers(self) -> int:
         return len(self._strangers)
 
-    async def serve(self, listeners: Sequence[trio.SocketListener]) -> None:
+    async def serve(self, listeners: Sequence[trio.abc.Listener[Any]]) -> None:
         await trio.serve_listeners(self._accepted, list(listeners))
 
-    async def _accepted(self, accepted: trio.SocketStream) -> None:
-        host, address = _remote(accepted.socket)
+    async def _accepted(self, accepted: addresses.Accepted) -> None:
+        host, address = _remote(accepted)
         sock = addresses.detach_socket(accepted.socket)
         stream = TlsStream(sock, self._owner.server_context(), server=True)
         self._make_room()
@@ -321,25 +323,27 @@ class PeerServer:
         log.info("peers: address=%s refused: %s%s", address, cause, more)
 
 
-def _remote(sock: trio.socket.SocketType) -> tuple[str, str]:
-    """Returns the remote end's host, and its HOST:PORT."""
+def _remote(accepted: addresses.Accepted) -> tuple[str, str]:
+    """Returns the remote end's host, and its address for the log."""
+    if not isinstance(accepted, trio.SocketStream):
+        return accepted.host, f"iroh:{accepted.host}"
     try:
-        host, port = sock.getpeername()[:2]
+        host, port = accepted.socket.getpeername()[:2]
     except OSError:
         return "?", "?"  # it has gone already
     return host, str(addresses.PeerAddress(host, port))
 
 
-async def open_listeners(wanted: Sequence[PeerAddress]) -> list[trio.SocketListener]:
+async def open_listeners(wanted: Sequence[PeerAddress], directory: Path) -> list[addresses.Listener]:
     """Listens on all of the addresses or on none. Raises Busy if a port is in use, else InvalidArgument."""
-    listeners: list[trio.SocketListener] = []
+    listeners: list[addresses.Listener] = []
     try:
         for address in wanted:
-            listeners += await trio.open_tcp_listeners(address.port, host=address.host or None)
-    except OSError as error:
+            listeners += await addresses.listen(address, directory / iroh_key.MEMBER_FILE)
+    except (OSError, AspenError) as error:
         for listener in listeners:
             listener.socket.close()
-        cause = f"cannot listen on {address}: {error.strerror or error}"
+        cause = f"cannot listen on {address}: {getattr(error, 'strerror', None) or error}"
         if error.errno == errno.EADDRINUSE:
             raise errors.Busy(f"{cause}: another daemon is there, choose another port") from None
         if error.errno == errno.EADDRNOTAVAIL:

@@ -10,6 +10,8 @@ addresses are copied into the member's row when the node starts, and when they c
 the node runs, so a new address is advertised automatically. A file of release 0.1.0 lacks the field: then the
 host's current addresses are advertised in addition.
 
+Addresses of Iroh need no key in the file: `with_key` adds that of `iroh.key`.
+
 Belongs here: this file, and detecting the host's addresses. Not here: sockets and the syntax of addresses
 (`addresses.py`).
 """
@@ -26,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers.addresses import PeerAddress
+from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.errors import Corrupt, InvalidArgument
 from aspenfs.host import identity, strict_json
 from aspenfs.limits import NODE_NAME_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_PORT
@@ -57,19 +60,38 @@ class PeerSettings(NamedTuple):
     @property
     def is_reachable(self) -> bool:
         """Whether any advertised address is usable from another host, that is, not loopback."""
-        return not all(addresses.parse(each).is_loopback for each in self.advertise)
+        return not all(addresses.parse(each, own=True).is_loopback for each in self.advertise)
+
+    @property
+    def uses_iroh(self) -> bool:
+        return any(map(addresses.is_iroh, (self.listen, *self.advertise)))
+
+    @property
+    def listeners(self) -> tuple[str, ...]:
+        """The addresses to listen on. If one of Iroh is advertised, it has the host and port of `listen`."""
+        where = addresses.parse(self.listen, listen=True)
+        shown = [each for each in addresses.parse_all(self.advertise, own=True) if each.is_iroh]
+        if not shown:
+            return (self.listen,)
+        relay = next(filter(None, (each.relay for each in (where, *shown))), "")
+        by_iroh = str(where._replace(key="", relay=relay))
+        return (by_iroh,) if where.is_iroh else (self.listen, by_iroh)
 
 
 def decide(name: str = "", listen: str = "", advertise: Sequence[str] = ()) -> PeerSettings:
     """Builds settings from the given options, and detects the missing ones. Raises InvalidArgument."""
     where = addresses.parse(listen or LISTEN, listen=True)
     if advertise:
-        shown = tuple(map(str, addresses.parse_all(advertise)))
+        shown = tuple(map(str, addresses.parse_all(advertise, own=True)))
+        if where.is_iroh and not all(map(addresses.is_iroh, shown)):
+            raise InvalidArgument(
+                f"a node on {where} has no TCP: advertise iroh:HOST:PORT, or listen without iroh:"
+            )
     elif where.port == 0:
         raise InvalidArgument(f"--listen {listen}: whoever chooses that port must name it with --advertise")
     else:
         # Without any network there may still be other nodes on this host.
-        shown = _reachable(where) or (str(PeerAddress(_NOWHERE, where.port)),)
+        shown = _reachable(where) or (str(where._replace(host=_NOWHERE)),)
     return PeerSettings(check_name(name or host_name()), str(where), shown, not advertise)
 
 
@@ -85,6 +107,15 @@ def current(settings: PeerSettings) -> PeerSettings:
     return settings._replace(advertise=found)
 
 
+def with_key(settings: PeerSettings, directory: Path) -> PeerSettings:
+    """Adds this node's key to its addresses of Iroh. Raises like `addresses.with_key`."""
+    if not settings.uses_iroh:
+        return settings
+    where = addresses.parse(settings.listen, listen=True), *addresses.parse_all(settings.advertise, own=True)
+    listen, *advertise = (str(addresses.with_key(each, directory / iroh_key.MEMBER_FILE)) for each in where)
+    return settings._replace(listen=listen, advertise=tuple(advertise))
+
+
 def _reachable(where: PeerAddress) -> tuple[str, ...]:
     """Returns the addresses at which other hosts may reach a listener on `where`; possibly none."""
     if where.host not in ("", "0.0.0.0", "::"):
@@ -95,7 +126,7 @@ def _reachable(where: PeerAddress) -> tuple[str, ...]:
     found = found or [*_interface_addresses(), *_interface_addresses_v6()]
     if where.host == "0.0.0.0":
         found = [address for address in found if ":" not in address]
-    return tuple(str(PeerAddress(host, where.port)) for host in found)[:PEER_ADDRESSES_MAX]
+    return tuple(str(where._replace(host=host)) for host in found)[:PEER_ADDRESSES_MAX]
 
 
 def _source_for(family: socket.AddressFamily, elsewhere: str) -> str:
@@ -163,7 +194,7 @@ def read(directory: Path) -> PeerSettings | None:
         )
         check_name(settings.name)
         addresses.parse(settings.listen, listen=True)
-        addresses.parse_all(settings.advertise)
+        addresses.parse_all(settings.advertise, own=True)
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, AttributeError, InvalidArgument) as error:
@@ -194,7 +225,8 @@ def recreate(directory: Path, name: str, listed: Sequence[str]) -> PeerSettings:
     The node listens on every interface, at the port of `listed`, the addresses in its member's row.
     """
     port = addresses.parse(listed[0]).port if listed else PEER_PORT
-    settings = decide(name, f"*:{port}")
+    is_iroh = bool(listed) and all(map(addresses.is_iroh, listed))
+    settings = decide(name, f"iroh:*:{port}" if is_iroh else f"*:{port}")
     write(directory, settings)
     logger.warning("%s was gone: it is made again, listen=%s", directory / FILE_NAME, settings.listen)
     return settings

@@ -80,6 +80,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     name = partial(overview.name_of, members)
     problems = overview.state_problems(verdict, quarantine, facts.node, name) + problems
     reports = facts.reports.latest
+    problems = overview.iroh_problems(rows) + problems
     problems += facts.health_checks()
     problems += _reported_problems(reports, name, {problem.cause for problem in problems})
     ahead_ns = {facts.node: 0, **{node: report.ahead_ns for node, report in reports.items()}}

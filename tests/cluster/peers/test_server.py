@@ -28,7 +28,7 @@ from tests.cluster.peers.nodes import (
 @in_trio
 async def test_no_port_stays_open_when_one_is_taken() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(errors.Busy, match="another port"):
-        await open_listeners([PeerAddress("127.0.0.1", 0), PeerAddress(*taken.getsockname())])
+        await open_listeners([PeerAddress("127.0.0.1", 0), PeerAddress(*taken.getsockname())], Path())
 
 
 @in_trio
@@ -81,7 +81,7 @@ async def test_a_connection_that_is_reset_before_it_is_accepted_is_only_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     [server] = make_nodes(tmp_path, 1)
-    [listener] = await open_listeners([PeerAddress("127.0.0.1", 0)])
+    [listener] = await open_listeners([PeerAddress("127.0.0.1", 0)], Path())
     async with listener:
         with socket.create_connection(listener.socket.getsockname()) as client:
             accepted = await listener.accept()

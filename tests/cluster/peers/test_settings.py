@@ -112,3 +112,29 @@ def test_a_host_without_a_default_route_advertises_the_addresses_that_it_has() -
 def test_an_address_of_this_host_alone_is_known_as_such() -> None:
     assert not decide("a", "127.0.0.1:1").is_reachable
     assert decide("a", "*:1", ["127.0.0.1", "db1.example.net"]).is_reachable
+
+
+def test_a_node_listens_by_iroh_if_it_advertises_such_an_address() -> None:
+    assert decide("a", "*:7421", ["db1"]).listeners == ("*:7421",)
+    assert decide("a", "iroh:127.0.0.1").listeners == ("iroh:127.0.0.1:7420",)
+    both = decide("a", "*:7421", ["db1", "iroh:db1:443+https://relay.example"])
+    assert both.listeners == ("*:7421", "iroh:*:7421+https://relay.example")
+    with pytest.raises(errors.InvalidArgument, match="has no TCP"):
+        decide("a", "iroh:*", ["db1"])
+
+
+def test_own_addresses_of_iroh_get_the_key_of_the_state_directory(tmp_path: Path) -> None:
+    file, wanted = tmp_path / "iroh.key", decide("a", "*", ["db1", "iroh:db1"])
+    assert peer_settings.with_key(SAID, tmp_path) == SAID
+    assert not file.exists()
+    first = peer_settings.with_key(wanted, tmp_path)
+    assert peer_settings.with_key(wanted, tmp_path) == peer_settings.with_key(first, tmp_path) == first
+    assert file.stat().st_mode & 0o077 == 0
+    file.write_text("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")  # RFC 8032 §7.1
+    public = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a"
+    assert peer_settings.with_key(wanted, tmp_path).advertise == ("db1:7420", f"iroh:{public}@db1:7420")
+    with pytest.raises(errors.InvalidArgument, match="another key; write iroh:db1:7420"):
+        peer_settings.with_key(first, tmp_path)
+    file.write_text("9d61")
+    with pytest.raises(errors.Corrupt, match="remove it"):
+        peer_settings.with_key(wanted, tmp_path)

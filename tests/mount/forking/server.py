@@ -28,7 +28,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def import_all(package) -> None:
     for found in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
-        if not found.name.endswith((".sim", ".libtap")):
+        if not found.name.endswith((".sim", ".libtap", ".tunnel.process")):
             module = importlib.import_module(found.name)
             if found.ispkg:
                 import_all(module)

@@ -40,7 +40,7 @@ class EtcdSupervisor:
         """Binds the address. Raises Busy if that fails, and InvalidArgument for a bad certificate."""
         if self._tls:
             ReloadingCertificate(*self._tls)
-        host, port = addresses.parse(self._where, listen=True)
+        host, port = addresses.parse_tcp(self._where, listen=True)[:2]
         both = not host and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
         deadline = trio.current_time() + _RELEASE_S

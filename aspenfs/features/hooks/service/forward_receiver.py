@@ -18,6 +18,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.peers import addresses, ca, credentials
 from aspenfs.cluster.peers.tls_stream import ALPN, Broken, TlsStream
+from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.control import protocol as control_protocol
 from aspenfs.events.core.envelope import StreamEvent, from_envelope
 from aspenfs.features.hooks.core import rows
@@ -58,6 +59,7 @@ class ForwardReceiver:
         self._strangers: dict[trio.CancelScope, None] = {}
         self._links: Counter[bytes] = Counter()
         self._tls: tuple[object, ssl.SSLContext] | None = None
+        self._key_file = resources.directory / iroh_key.FORWARD_FILE
 
     # --- tickets ---
 
@@ -81,7 +83,8 @@ class ForwardReceiver:
             raise errors.NotSupported(
                 "this cluster has no certificates yet: `aspen ticket create` makes them"
             )
-        found = addresses.parse_all(places or await self._own_places())
+        given = addresses.parse_all(places or await self._own_places(), own=True)
+        found = [one if one.key else await self._with_key(one) for one in given]
         private, certificate = forward.new_identity()
         row = {
             "topic": topic,
@@ -107,11 +110,18 @@ class ForwardReceiver:
         if not (listen := (await self._handlers.allowance()).listen):
             path = self._resources.hooks_file
             raise errors.InvalidArgument(f"this host receives no forwards: set forward.listen in {path}")
+        addresses.require_extra([listen])
         own = addresses.parse(listen, listen=True)
         if own.host not in ("", "0.0.0.0", "::"):
             return [str(own)]
-        known = [one for member in self._resources.status()["members"] for one in member["addresses"][:1]]
-        return [str(addresses.parse(one)._replace(port=own.port)) for one in known[:PEER_ADDRESSES_MAX]]
+        members = self._resources.status()["members"]
+        if own.is_iroh:  # each host has its own key
+            members = [member for member in members if member["state"] == "here"]
+        known = [one for member in members for one in member["addresses"][:1]]
+        return [str(own._replace(host=addresses.parse(one).host)) for one in known[:PEER_ADDRESSES_MAX]]
+
+    async def _with_key(self, address: addresses.PeerAddress) -> addresses.PeerAddress:
+        return await trio.to_thread.run_sync(addresses.with_key, address, self._key_file)
 
     # --- listening ---
 
@@ -124,12 +134,12 @@ class ForwardReceiver:
             if wanted != self._listening:
                 self._close()
                 if wanted:
-                    host, port = addresses.parse(wanted, listen=True)
-                    nursery.start_soon(
-                        self._serve, await trio.open_tcp_listeners(port, host=host or None), self._scope
-                    )
+                    where = await self._with_key(addresses.parse(wanted, listen=True))
+                    listeners = await addresses.listen(where, self._key_file)
+                    nursery.start_soon(self._serve, listeners, self._scope)
+                    log.info("hooks: receiving forwards on=%s", where)
             self._listening, self.trouble = wanted, ""
-        except (OSError, errors.NotPermitted, errors.InvalidArgument) as error:
+        except (OSError, errors.AspenError) as error:
             self._close()
             self.trouble = str(error)
 
@@ -138,11 +148,11 @@ class ForwardReceiver:
         self._scope.cancel()
         self._listening, self._scope = "", trio.CancelScope()
 
-    async def _serve(self, listeners: list[trio.SocketListener], scope: trio.CancelScope) -> None:
+    async def _serve(self, listeners: Sequence[trio.abc.Listener[Any]], scope: trio.CancelScope) -> None:
         with scope:
-            await trio.serve_listeners(self._accepted, listeners)
+            await trio.serve_listeners(self._accepted, list(listeners))
 
-    async def _accepted(self, accepted: trio.SocketStream) -> None:
+    async def _accepted(self, accepted: addresses.Accepted) -> None:
         try:
             context = self._context()
             stream = TlsStream(addresses.detach_socket(accepted.socket), context, server=True)

@@ -1,0 +1,25 @@
+"""A real tunnel without a daemon, each time in a network namespace of its own (`scenarios.py`)."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.mount.mounting import ROOT
+from tests.mount.networks import namespaces_work
+from tests.sizes import cases
+
+pytestmark = pytest.mark.skipif(not namespaces_work(), reason="Iroh runs only in a network namespace")
+
+
+@pytest.mark.parametrize("name", cases("streams", long=["closing", "failures", "killed", "strangers"]))
+def test_the_tunnel_behaves_like_a_socket(name, tmp_path) -> None:
+    inside = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    command = [*inside, sys.executable, "-m", "tests.cluster.tunnel.scenarios", tmp_path, name]
+    # The tunnel has the same stderr, so this returns only when that has ended too.
+    done = subprocess.run(
+        command, cwd=ROOT, env={**os.environ, "SECRET": "1"}, capture_output=True, text=True, timeout=120
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stderr == ("iroh: the tunnel has ended with status -9\n" if name == "killed" else "")
