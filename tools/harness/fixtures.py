@@ -75,6 +75,8 @@ def new_cluster(
     """Returns a cluster that is not started yet, by default on loopback. It runs the code below `source`."""
     if not (source / "aspenfs/fuse/libtap.so").exists():
         sys.exit(f"{source} has no built aspenfs: run its tools/check, or unpack a wheel there")
+    if not (start := source / "aspenfs/cli/start.py").exists():  # the releases up to 0.2.0 have none
+        start.write_text("from aspenfs.cli.aspen import main\n")
     cluster = Cluster(nodes, network=network or Loopback(nodes), mode=mode, deadline_s=DEADLINE_S)
     for node in stack.enter_context(cluster):
         node.environment["PYTHONPATH"] = str(source.resolve())
