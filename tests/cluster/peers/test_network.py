@@ -499,7 +499,8 @@ async def test_a_copy_that_is_started_beside_the_original_is_refused_and_the_ori
             copy.network.set_members(table)
             await until(lambda c=copy, s=says: s in cause_at(c, 1), says)  # type: ignore[misc]
             assert one.network.refused[2].host == "127.0.0.1"
-            assert says in one.network.refused[2].cause
+            # The first copy goes on trying too, and only the latest refusal is kept.
+            await until(lambda s=says: s in one.network.refused[2].cause, says)
         assert one.network.connected() == {2}
         assert original.network.connected() == {1}
 
