@@ -198,6 +198,7 @@ PEER_CONNECT_S = 2  # for one address
 PEER_PING_MS = 1_000  # a link sends something at least this often
 PEER_IDLE_MS = 4_000  # a link that receives nothing for this long is considered dead
 PEER_BACKOFF_MS_MIN, PEER_BACKOFF_MS_MAX = 50, 1_000  # between attempts to connect, half of it random
+PEER_REDIAL_S = 30  # between attempts to dial a member that has dialled back
 PEER_LINK_BYTES_MAX = 128 * GIB  # then a new connection: one AES-GCM key is good for 388 GB (RFC 8446 §5.5)
 PEER_LINK_S_MAX = 86_400  # and after this time, so that the certificates are checked again
 PEER_ADDRESSES_MAX = 8  # of one node

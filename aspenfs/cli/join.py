@@ -50,7 +50,8 @@ Examples:
 
 \b
 It begins as a learner, fetches the state, and becomes a voter by itself when it has caught up; the command
-returns then. For the next boot it prints a line for /etc/fstab, which needs the Debian package or
+returns then. A host behind NAT needs no setting, but stays a learner if it would weaken the cluster as a
+voter. For the next boot the command prints a line for /etc/fstab, which needs the Debian package or
 `aspen install-system`;
 mount.aspen(8) describes the unit for systemd, and the options that the node remembers.
 With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory", "listen", "advertise"}}.
@@ -98,6 +99,8 @@ def join(
         )
     else:
         click.echo(f"{cluster} is mounted at {mountpoint}; this host is {name}, a {role}")
+        if obstacle := (_status(wanted) or {}).get("stays_learner"):
+            click.echo(f"  it does not vote for now: {obstacle}")
         if os.geteuid() == 0:
             click.echo(f"  {boot_advice(wanted.options)}")
         if _is_name_taken(wanted, name):
@@ -183,7 +186,7 @@ def _wait_until_caught_up(
         except KeyboardInterrupt:
             click.echo("this host is a member, and mounted; it catches up by itself", err=True)
             sys.exit(EXIT_INTERRUPTED)
-        if row is not None and _is_caught_up(row, learner):
+        if row is not None and _is_caught_up(row, learner or "stays_learner" in (_status(wanted) or {})):
             return str(row["role"])
         if row != told:
             told, since = row, time.monotonic()
@@ -233,6 +236,7 @@ class _MountMonitor:
                 mount.ExitCode.MOUNT_FAILED,
                 f"no leader has reached this host in {_UNREACHED_S:g} s: the daemon was stopped. The others "
                 f"look for it at {where}; if it is found elsewhere, mount it with -o advertise=HOST:PORT; "
+                "behind NAT it needs members with a release after 0.2.0; "
                 "else see whether a firewall is in the way, and what aspen status says on another member",
             )
 

@@ -168,7 +168,7 @@ def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def demote(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """Make a voter a learner: it goes on getting everything, but nobody waits for it."""
+    """Make a voter a learner, or keep a learner one: it gets everything, but nobody waits for it."""
     _change(settings, "demote", which, as_json)
 
 

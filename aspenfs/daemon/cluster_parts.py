@@ -13,6 +13,7 @@ from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import WAS_REMOVED, name_of
 from aspenfs.cluster.members.peer_service import DeferredPeers, PeerService
 from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.cluster.members.roles import Roles
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.rpc import ClusterControl
@@ -83,6 +84,7 @@ class ClusterParts:
             has_network=self.has_network,
         )
         self.reports = MemberReports(peers, clock, self.health_checks, installed.release())
+        self.roles = Roles(self.members, self.reports, store.node_id)
         self.catching_up = StateFetcher(store, peers, path)
         self.transfers = StateTransferServer(
             store.state, entropy, disk.free_bytes, lambda: store.quarantine and store.quarantine.error()
@@ -97,6 +99,7 @@ class ClusterParts:
         nursery.start_soon(self.damaged.run)
         nursery.start_soon(self.clocks.run)
         nursery.start_soon(self.reports.run)
+        nursery.start_soon(self.roles.run)
         nursery.start_soon(self.catching_up.run)
         nursery.start_soon(self.transfers.run)
         nursery.start_soon(self.checkpoints.run)
@@ -121,6 +124,7 @@ class ClusterParts:
             self.health_checks,
             self.reports,
             self.upgrades,
+            self.roles,
         )
         return describe_cluster(facts, self._clock.time_ns())
 

@@ -222,6 +222,7 @@ class Node:
         )
         status.figures.extend((trees.figures, chunks.objects.figures, self.front.figures))
         status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
+        status.warnings.append(lambda: cluster.roles.describe().warnings)
         status.series.append(trees.series)
         if takeover is not None:
             status.figures.append(takeover.figures)

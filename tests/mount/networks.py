@@ -151,9 +151,9 @@ class HostNetwork(Network):
             f"route add default via {_address(254)}\n",
         )
 
-    def behind_nat(self, node: int) -> Host:
-        """Returns a whole host that reaches the network through the node's, and cannot be dialled."""
-        router, host = self.hosts[node], Host(whole=True)
+    def behind_nat(self, node: int, *, whole: bool = True) -> Host:
+        """Returns a host that reaches the network through the node's, and cannot be dialled."""
+        router, host = self.hosts[node], Host(whole=whole)
         self._inner.append(host)
         pair = f"link add inner type veth peer name eth0 netns {host.pid}\nlink set inner up"
         router.run("ip", "-batch", "-", stdin=f"{pair}\naddress add 192.168.77.1/24 dev inner\n")

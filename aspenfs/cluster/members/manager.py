@@ -1,7 +1,7 @@
 """Manages the cluster's members: their rows in the store, and the matching changes of the configuration.
 
 Belongs here: reading and writing the rows; admitting, promoting, demoting and removing; transferring
-leadership; promoting learners that have caught up. Not here: joint consensus
+leadership. Not here: when the leader does so by itself (`roles.py`), joint consensus
 (`cluster/raft/configuration_changes.py`), certificates and tickets (`cluster/peers/admission.py`), terminal
 output.
 
@@ -11,7 +11,7 @@ all changes; other nodes forward them to it (`member.change`).
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
@@ -225,16 +225,19 @@ class MemberManager:
         self._lead()
         if node not in self.configuration.learners:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a learner")
-        if not self._caught_up(node):
+        if not self.has_caught_up(node):
             raise errors.Busy(f"node {node} has not caught up yet: try again when it has")
         await self._check_complete(node)
         await self._change(ChangeKind.ADD_VOTER, node)
         await self._write(node, state="member", promote=False)
 
     async def demote(self, node: int) -> None:
-        """Makes a voter a learner, which is not promoted again automatically."""
+        """Makes a voter, or a learner that awaits promotion, a learner that is not promoted automatically."""
         self._lead()
-        voters = self.configuration.voters
+        voters, member = self.configuration.voters, self.table().get(node)
+        if node in self.configuration.learners and member is not None and member.promote:
+            await self._write(node, promote=False)
+            return
         if node not in voters:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a voter")
         if len(voters) == 1:
@@ -455,29 +458,8 @@ class MemberManager:
 
     # --- learners that have caught up ---
 
-    def _caught_up(self, node: int) -> bool:
+    def has_caught_up(self, node: int) -> bool:
+        """Whether `node` lacks few enough entries to vote. Only the leader knows."""
         consensus = self._consensus
         progress = consensus.progress().get(node)
         return progress is not None and progress.match + LEARNER_LAG_MAX >= consensus.last_index
-
-    async def run(self) -> None:
-        """On the leader, promotes the learners that are marked for promotion and have caught up. Runs for
-        ever.
-        """
-        causes: dict[int, str] = {}  # each is logged once
-        while True:
-            await trio.sleep(4 * TICK_MS / 1000)
-            if not self._consensus.leading or not self.configuration.learners:
-                continue
-            table: Mapping[int, Member] = self.table()
-            for node in self.configuration.learners:
-                member = table.get(node)
-                if member is None or not member.promote or not self._caught_up(node):
-                    continue
-                try:
-                    await self.promote(node)
-                    logger.info("node=%d name=%s promoted", node, member.name)
-                except errors.AspenError as error:
-                    if causes.get(node) != str(error):
-                        logger.info("node=%d not promoted yet: %s", node, error)
-                    causes[node] = str(error)

@@ -5,7 +5,7 @@ members' rows and changes (`manager.py`), this node's own metrics (`NodeStore.st
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import Any, Final, NamedTuple
 
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
@@ -219,13 +219,21 @@ def quorum(configuration: Configuration, reached: Set[int]) -> QuorumStatus:
 
 
 def problems(
-    rows: Sequence[Row], configuration: Configuration, leader: int, own: int, now_ns: int
+    rows: Sequence[Row],
+    configuration: Configuration,
+    leader: int,
+    own: int,
+    now_ns: int,
+    apart: Collection[int] = (),
 ) -> list[ClusterProblem]:
-    """Returns the problems with membership and quorum, the worst first. A node alone has none."""
+    """Returns the problems with membership and quorum, the worst first. A node alone has none.
+
+    The members in `apart` run although this node cannot reach them, so it does not advise starting them.
+    """
     names = {row["id"]: str(row["name"]) for row in rows}
     return [
         ClusterProblem(*(_substitute_names(text, names) for text in problem))
-        for problem in _problems(rows, configuration, leader, own, now_ns)
+        for problem in _problems(rows, configuration, leader, own, now_ns, apart)
     ]
 
 
@@ -235,7 +243,12 @@ def _substitute_names(text: str, names: Mapping[int, str]) -> str:
 
 
 def _problems(
-    rows: Sequence[Row], configuration: Configuration, leader: int, own: int, now_ns: int
+    rows: Sequence[Row],
+    configuration: Configuration,
+    leader: int,
+    own: int,
+    now_ns: int,
+    apart: Collection[int],
 ) -> list[ClusterProblem]:
     by_node = {row["id"]: row for row in rows}
     own_row = by_node.get(own, {})
@@ -245,6 +258,8 @@ def _problems(
         return [refusal]
     reached = {row["id"] for row in rows if row["state"] in ("here", "connected")}
     found = quorum(configuration, reached)
+    if found.held:
+        found = quorum(configuration, reached.union(apart))
     names = [_label(node, rows) for node in found.lost]
     told_names = [
         f"{by_node[node]['name']} ({name})" if name == str(node) else name
@@ -261,7 +276,7 @@ def _problems(
         removals = "; ".join(f"aspen member remove {name}" for name in names)
         usual = f"{_LOST}: {removals}, then join another one"
         told.append(ClusterProblem(f"{lost}; writes go on" if leader else lost, advice or usual))
-    learners = {*configuration.learners, *configuration.learners_next}
+    learners = {*configuration.learners, *configuration.learners_next}.difference(apart)
     told += [
         _lost_learner(row, _label(row["id"], rows))
         for row in rows

@@ -23,7 +23,7 @@ from aspenfs.cluster.peers.address_book import MemberContact
 from aspenfs.cluster.peers.admission import JoinServer
 from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.credentials import NodeCredentials
-from aspenfs.cluster.peers.network import PeerNetwork
+from aspenfs.cluster.peers.network import LinkStates, PeerNetwork
 from aspenfs.cluster.peers.server import AtOnce, ClientHandler
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.raft.types import NodeId
@@ -89,6 +89,9 @@ class DeferredPeers:
     def reached_at(self) -> Mapping[int, str]:
         return self._network.reached_at() if self._network is not None else {}
 
+    def link_states(self) -> LinkStates:
+        return self._network.link_states() if self._network is not None else LinkStates()
+
     def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
         if self._network is not None:
             self._network.add_relayed_addresses(reached_at)
@@ -135,7 +138,6 @@ class PeerService:
         """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._members.run)
             if self._wanted is not None:
                 await self._begin(self._wanted)
             task_status.started()

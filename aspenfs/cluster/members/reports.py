@@ -1,11 +1,13 @@
-"""Polls the other members for their problems, wall clocks, releases and peer addresses.
+"""Polls the other members for their problems, wall clocks, releases, peer addresses and links.
 
 With these, `aspen status` on any node shows the problems of every member. Not here: finding this node's own
 problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wall_clocks.py`).
 
     member.report   nil   ->   map {time_ns: wall clock, problems: array of (cause, advice),
-                                    reached: array of (node id, HOST:PORT), release}
+                                    reached: array of (node id, HOST:PORT), release,
+                                    links: array of (node id, state)}
 
+A link's state is "connected", "hidden", or the seconds for which it is missed. Release 0.2.0 sends no links.
 A node of release 0.1.0 does not support this request, and so has no report.
 """
 
@@ -16,6 +18,8 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster.members.reach import Reach
+from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import (
@@ -43,11 +47,14 @@ class ReportTransport(PeerRequests, Protocol):
     def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
         """Records another member's `reached_at`, as addresses to try for members that are not connected."""
 
+    def link_states(self) -> LinkStates: ...
+
 
 class MemberReport(NamedTuple):
     problems: tuple[ClusterProblem, ...]
     ahead_ns: int  # how far its wall clock is ahead of this node's, to within about a second
     release: str = ""  # the version that it runs; empty if not reported
+    links: LinkStates | None = None
 
 
 class MemberReports:
@@ -85,17 +92,25 @@ class MemberReports:
         """Returns the release of each member that has reported. `own` is this node's id."""
         return {own: self._release, **{node: report.release for node, report in self.latest.items()}}
 
+    def reach(self, own: int) -> Reach:
+        """Returns which members reach each other. `own` is this node's id."""
+        views = {node: report.links for node, report in self.latest.items() if report.links is not None}
+        return Reach({own: self._requests.link_states(), **views})
+
     async def _answer(self, sender: NodeId, body: Any) -> dict[str, Any]:
         problems = [
             [text.encode()[:REPORT_PROBLEM_BYTES_MAX].decode(errors="ignore") for text in problem]
             for problem in self._own()[:REPORT_PROBLEMS_MAX]
         ]
         reached = list(self._requests.reached_at().items())
+        connected, hidden, missed_s = self._requests.link_states()
+        links = {**dict.fromkeys(connected, "connected"), **dict.fromkeys(hidden, "hidden"), **missed_s}
         return {
             "time_ns": self._clock.time_ns(),
             "problems": problems,
             "reached": reached,
             "release": self._release,
+            "links": list(links.items()),
         }
 
     async def run(self) -> None:
@@ -120,7 +135,7 @@ class MemberReports:
             return
         ahead_ns = time_ns - (sent_ns + self._clock.time_ns()) // 2
         self._requests.add_relayed_addresses(reached)
-        self._last[node] = trio.current_time(), MemberReport(problems, ahead_ns, release)
+        self._last[node] = trio.current_time(), MemberReport(problems, ahead_ns, release, _parse_links(told))
 
 
 def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int, str], str]:
@@ -134,5 +149,14 @@ def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int,
     raise errors.ProtocolError(f"not the report of a member: {str(told)[:80]}")
 
 
-def _is_pair(value: Any, first: type) -> bool:
-    return type(value) is tuple and len(value) == 2 and type(value[0]) is first and type(value[1]) is str
+def _parse_links(told: Mapping[str, Any]) -> LinkStates | None:
+    links = told.get("links")
+    if type(links) is not tuple:
+        return None
+    states = dict(pair for pair in links if _is_pair(pair, int))
+    hidden = {node for node, state in states.items() if state == "hidden"}
+    return LinkStates(states.keys(), hidden, dict(pair for pair in links if _is_pair(pair, int, int)))
+
+
+def _is_pair(value: Any, first: type, second: type = str) -> bool:
+    return type(value) is tuple and len(value) == 2 and type(value[0]) is first and type(value[1]) is second

@@ -58,11 +58,20 @@ class PeerFrameType(IntEnum):
     GOODBYE = 17
     LOGIN = 18  # a client mount's request for a token, and the answer
     LOGOUT = 19
+    DIAL_BACK = 20  # asks the connecting end for a reversed connection
 
 
 class LinkKind(IntEnum):
     MESSAGES = 1  # Raft messages and small requests: nothing in it is ever long
     BULK = 2
+
+
+class Direction(IntEnum):
+    """Which end of a connection sends the requests."""
+
+    FORWARD = 0  # the connecting end, whose release does not know DIAL_BACK
+    OFFERS_REVERSAL = 1  # the connecting end, which answers DIAL_BACK
+    REVERSED = 2  # the accepting end
 
 
 class PeerHello(NamedTuple):
@@ -74,6 +83,7 @@ class PeerHello(NamedTuple):
     addresses: tuple[str, ...] = ()  # HOST:PORT in this incarnation; older releases send none
     former: tuple[int, ...] = ()  # `process` of earlier incarnations, latest first; likewise optional
     level: int = levels.FIRST  # the highest feature level that its release supports
+    direction: Direction = Direction.FORWARD
 
 
 class PeerWelcome(NamedTuple):
@@ -237,7 +247,10 @@ def decode_hello(payload: memoryview) -> PeerHello:
         raise errors.ProtocolError(f"an address is text of at most {PEER_ADDRESS_BYTES_MAX} characters")
     former = _check_former(more[1] if len(more) > 1 else ())
     level = _read_level(more[2:])
-    return PeerHello(LinkKind(link), cluster_id, node_id, incarnation, process, addresses, former, level)
+    direction = Direction(more[3]) if len(more) > 3 and more[3] in tuple(Direction) else Direction.FORWARD
+    return PeerHello(
+        LinkKind(link), cluster_id, node_id, incarnation, process, addresses, former, level, direction
+    )
 
 
 def _check_version(versions: Any) -> None:

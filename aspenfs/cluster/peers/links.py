@@ -5,8 +5,12 @@ accepting end (`server.py`), which links exist (`network.py`).
 
 A link uses one connection at a time. A renewal makes the next one first. The old one is *retired*: it takes
 no new requests, and ends when its pending ones are answered.
+
+If the peer cannot be dialled, it dials back, and the link uses that *reversed* connection as its own
+(docs/dev/design/peers.md, "Reversed connections").
 """
 
+import logging
 import math
 import random
 import ssl
@@ -21,7 +25,7 @@ from aspenfs.cluster.peers import addresses, ca, frames
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.cluster.peers.ca import NodeName
 from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
-from aspenfs.cluster.peers.frames import LinkKind, Parts, PeerFrameType, PeerHello, PeerWelcome
+from aspenfs.cluster.peers.frames import Direction, LinkKind, Parts, PeerFrameType, PeerHello, PeerWelcome
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import AspenError, PeerRefused, PeerUnreachable, ProtocolError
 from aspenfs.host.identity import Incarnation
@@ -36,14 +40,25 @@ from aspenfs.limits import (
     PEER_IDLE_MS,
     PEER_LINK_BYTES_MAX,
     PEER_LINK_S_MAX,
+    PEER_REDIAL_S,
     PEER_REQUESTS_BYTES_MAX,
     PEER_REQUESTS_MAX,
 )
+
+log = logging.getLogger(__name__)
 
 UNSENT_BYTES: Final = {LinkKind.MESSAGES: 128 * KIB, LinkKind.BULK: 1 * MIB}
 
 
 _chance = random.Random()  # a private generator, so that a global seed cannot make peers retry in step
+
+
+class Greeted(NamedTuple):
+    """A connection that this node has made, after its peer has been checked."""
+
+    stream: TlsStream
+    certificate: x509.Certificate
+    welcome: PeerWelcome
 
 
 class LinkOwner(Protocol):
@@ -72,6 +87,9 @@ class LinkOwner(Protocol):
     def link_down(self, peer: int, kind: LinkKind, error: AspenError) -> None:
         """Called when a connection attempt has failed or a connection was lost."""
 
+    async def serve_reversed(self, greeted: Greeted, kind: LinkKind, address: PeerAddress) -> None:
+        """Receives the peer's messages and requests on a connection that this node made, until it ends."""
+
 
 class _PendingRequest(NamedTuple):
     """A request that waits for its answer."""
@@ -82,7 +100,7 @@ class _PendingRequest(NamedTuple):
 
 
 class OutgoingChannel(PeerChannel):
-    """A connection that this node made. It sends Raft messages and requests, and receives only answers."""
+    """A connection on which this node sends Raft messages and requests, and receives their answers."""
 
     def __init__(self, stream: TlsStream, peer: int, incarnation: int, clock: Callable[[], int]) -> None:
         """`incarnation` is the peer's, from its greeting."""
@@ -90,6 +108,7 @@ class OutgoingChannel(PeerChannel):
         self.peer, self.incarnation = peer, incarnation
         self.due = trio.Event()  # the link should get another connection: this one is over, or old
         self.round_trip_ns = 0  # of the last ping; 0: none yet
+        self.dial_back: Callable[[], None] | None = None  # answers DIAL_BACK; None if the peer made it
         self._clock = clock
         self._asked: dict[int, _PendingRequest] = {}
         self._asked_bytes = 0
@@ -226,6 +245,8 @@ class OutgoingChannel(PeerChannel):
                 self.round_trip_ns = max(1, self._clock() - sent)
         elif kind == PeerFrameType.REFUSED:
             self.refused(frames.decode_refusal(payload))
+        elif kind == PeerFrameType.DIAL_BACK and self.dial_back is not None:
+            self.dial_back()
         else:
             raise ProtocolError(f"a frame of type {kind} is not for the end that connected")
 
@@ -241,6 +262,15 @@ class PeerLink:
         self._hurry = trio.Event()
         self.good: PeerAddress | None = None  # the address that worked last
         self.scope = trio.CancelScope()
+        self.is_reversed = False  # the peer made the latest connection
+        self.is_hidden = False  # the peer has dialled back, and dialling it has failed since
+        self._is_dialling_back = False
+        self._nursery: trio.Nursery | None = None
+
+    @property
+    def needs_connection(self) -> bool:
+        """Whether the link has no connection, or one that is due for renewal."""
+        return self.channel is None or self.channel.due.is_set()
 
     def hurry(self) -> None:
         """Cuts the backoff short, so that the next connection attempt starts now."""
@@ -253,32 +283,48 @@ class PeerLink:
         self.hurry()
 
     async def run(self) -> None:
-        """Connects, and reconnects with exponential backoff, until `scope` is cancelled."""
-        with self.scope:
-            async with trio.open_nursery() as nursery:
-                pause_ms = float(PEER_BACKOFF_MS_MIN)
-                while True:
-                    try:
-                        channel = await self._connect()
-                    except AspenError as error:
-                        if self.channel is None:
-                            self._owner.link_down(self.peer, self.kind, error)
-                        await self._pause(pause_ms)
-                        pause_ms = min(2 * pause_ms, PEER_BACKOFF_MS_MAX)
-                        continue
-                    began = trio.current_time()
-                    self._use(channel, nursery)
-                    await channel.due.wait()
-                    if trio.current_time() - began > PEER_BACKOFF_MS_MAX / 1000:
-                        pause_ms = PEER_BACKOFF_MS_MIN
-                    if channel.over.is_set():
-                        await self._pause(pause_ms)
-                        pause_ms = min(2 * pause_ms, PEER_BACKOFF_MS_MAX)
+        """Keeps the link connected until `scope` is cancelled."""
+        try:
+            with self.scope:
+                async with trio.open_nursery() as self._nursery:
+                    await self._keep_dialling()
+        finally:
+            self._nursery = None
 
-    def _use(self, channel: OutgoingChannel, nursery: trio.Nursery) -> None:
+    async def _keep_dialling(self) -> None:
+        """Connects, and reconnects with exponential backoff. A reversed connection only slows it down."""
+        pause_ms = float(PEER_BACKOFF_MS_MIN)
+        while True:
+            before = self.channel
+            try:
+                channel = await self._connect()
+            except AspenError as error:
+                if self.channel is None:
+                    self._owner.link_down(self.peer, self.kind, error)
+                elif self.is_reversed and self.channel is before:  # so the peer ran during the whole attempt
+                    if not self.is_hidden and self.kind == LinkKind.MESSAGES:
+                        log.info("peers: node=%d dials back, since dialling it fails: %s", self.peer, error)
+                    self.is_hidden = True
+                is_served = self.is_hidden and self.channel is not None
+                await self._pause(1000 * PEER_REDIAL_S if is_served else pause_ms)
+                pause_ms = min(2 * pause_ms, PEER_BACKOFF_MS_MAX)
+                continue
+            began = trio.current_time()
+            self.is_reversed = self.is_hidden = False
+            channel.dial_back = self._dial_back
+            self._use(channel)
+            await channel.due.wait()
+            if trio.current_time() - began > PEER_BACKOFF_MS_MAX / 1000:
+                pause_ms = PEER_BACKOFF_MS_MIN
+            if channel.over.is_set():
+                await self._pause(pause_ms)
+                pause_ms = min(2 * pause_ms, PEER_BACKOFF_MS_MAX)
+
+    def _use(self, channel: OutgoingChannel) -> None:
+        assert self._nursery is not None
         former, self.channel = self.channel, channel
         self.up.set()
-        nursery.start_soon(self._run_channel, channel)
+        self._nursery.start_soon(self._run_channel, channel)
         if former is not None:
             former.retire()
         self._owner.link_up(self.peer, self.kind)
@@ -288,6 +334,8 @@ class PeerLink:
         if self.channel is channel:
             self.channel, self.up = None, trio.Event()
             self._owner.link_down(self.peer, self.kind, channel.failure(channel.cause))
+            if self.is_reversed:
+                self.hurry()
 
     async def _pause(self, pause_ms: float) -> None:
         """Sleeps for a random 50-100 % of `pause_ms`, so that peers do not retry in step, or until
@@ -318,17 +366,21 @@ class PeerLink:
         raise (answered or failures or [PeerUnreachable(f"node {self.peer} has no known address")])[0]
 
     async def _connect_to(self, address: PeerAddress) -> OutgoingChannel:
+        stream, _, welcome = await self._open(address, Direction.OFFERS_REVERSAL)
+        return OutgoingChannel(stream, self.peer, welcome.incarnation, self._clock)
+
+    async def _open(self, address: PeerAddress, direction: Direction) -> Greeted:
         sock = await addresses.connect(address)
         addresses.tune(sock, unsent_bytes=UNSENT_BYTES[self.kind], silence_ms=PEER_IDLE_MS)
         stream = TlsStream(sock, self._owner.client_context(), server=False)
         try:
             with trio.move_on_after(PEER_HANDSHAKE_S):
-                welcome = await self._greet(stream)
+                certificate, welcome = await self._greet(stream, direction)
                 self._owner.check_level(self.peer, welcome.level)
                 await self._owner.check_incarnation(
                     self.peer, Incarnation(welcome.incarnation, welcome.process, welcome.former)
                 )
-                return OutgoingChannel(stream, self.peer, welcome.incarnation, self._clock)
+                return Greeted(stream, certificate, welcome)
         except Broken as error:
             stream.close()
             raise PeerUnreachable(f"{address}: {error}") from None
@@ -338,15 +390,44 @@ class PeerLink:
         stream.close()
         raise PeerUnreachable(f"{address}: no greeting in {PEER_HANDSHAKE_S} s")
 
-    async def _greet(self, stream: TlsStream) -> PeerWelcome:
+    async def _greet(self, stream: TlsStream, direction: Direction) -> tuple[x509.Certificate, PeerWelcome]:
         await stream.handshake()
         certificate = self._owner.certificate_of(stream)
         self._owner.check_server(self.peer, ca.name_of(certificate) if certificate else None)
-        await stream.send([frames.encode_hello(self._owner.hello(self.kind))])
+        assert certificate is not None
+        await stream.send([frames.encode_hello(self._owner.hello(self.kind)._replace(direction=direction))])
         kind, payload = frames.split((await stream.receive(PEER_GREETING_BYTES_MAX))[0])
         if kind == PeerFrameType.REFUSED:
             refusal = frames.decode_refusal(payload)
             raise refusal if isinstance(refusal, errors.ClusterError) else PeerRefused(str(refusal))
         if kind != PeerFrameType.WELCOME:
             raise ProtocolError(f"node {self.peer} answers a greeting with a frame of type {kind}")
-        return frames.decode_welcome(payload)
+        return certificate, frames.decode_welcome(payload)
+
+    # --- reversed connections ---
+
+    def adopt(self, stream: TlsStream, incarnation: int) -> bool:
+        """Uses a connection that the peer has made for this link. Returns False if it needs none any more."""
+        if self._nursery is None or not self.needs_connection:
+            return False
+        self.is_reversed = True
+        self._use(OutgoingChannel(stream, self.peer, incarnation, self._clock))
+        return True
+
+    def _dial_back(self) -> None:
+        """Starts to make a connection for the peer's link to this node, unless one is being made."""
+        assert self._nursery is not None
+        assert self.good is not None
+        if not self._is_dialling_back:
+            self._is_dialling_back = True
+            self._nursery.start_soon(self._serve_reversed, self.good)
+
+    async def _serve_reversed(self, address: PeerAddress) -> None:
+        try:
+            greeted = await self._open(address, Direction.REVERSED)
+        except AspenError as error:
+            log.debug("peers: node=%d not dialled back: %s", self.peer, error)  # it asks again
+            return
+        finally:
+            self._is_dialling_back = False
+        await self._owner.serve_reversed(greeted, self.kind, address)

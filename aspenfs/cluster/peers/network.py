@@ -21,7 +21,7 @@ import trio
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.cluster.peers import addresses, frames
+from aspenfs.cluster.peers import addresses, ca, frames
 from aspenfs.cluster.peers.address_book import AddressBook, MemberContact
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.cluster.peers.ca import NodeName
@@ -29,8 +29,9 @@ from aspenfs.cluster.peers.channel import PeerChannel
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.frames import LinkKind, PeerHello, PeerWelcome
 from aspenfs.cluster.peers.incarnations import IncarnationTracker, RefusedProcess
-from aspenfs.cluster.peers.links import OutgoingChannel, PeerLink
+from aspenfs.cluster.peers.links import Greeted, OutgoingChannel, PeerLink
 from aspenfs.cluster.peers.server import (
+    SIGN_OF_LIFE,
     AtOnce,
     ClientHandler,
     Handler,
@@ -74,6 +75,14 @@ class PeerError(NamedTuple):
     attempts: int
     code: str = ""  # if one of the two refuses the other: why, and which one is refused (`host/refusals.py`)
     refused: int = 0
+
+
+class LinkStates(NamedTuple):
+    """The state of one node's links to the other members that it knows."""
+
+    connected: Set[int] = frozenset()
+    hidden: Set[int] = frozenset()  # connected, but only because they dial back
+    missed_s: Mapping[int, int] = {}  # the others, each with the seconds since it was first missed
 
 
 class PeerNetwork:
@@ -282,7 +291,7 @@ class PeerNetwork:
         return {
             peer: str(link.good)
             for (peer, kind), link in self._links.items()
-            if kind == LinkKind.MESSAGES and link.channel is not None and link.good
+            if kind == LinkKind.MESSAGES and link.channel is not None and link.good and not link.is_reversed
         }
 
     def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
@@ -303,6 +312,15 @@ class PeerNetwork:
     def peer_error(self, peer: int) -> PeerError | None:
         """Returns why `peer` is not connected, or None if it is."""
         return self._errors.get(peer)
+
+    def link_states(self) -> LinkStates:
+        """Returns the state of the links. A reversed one is missed until it is known to be needed."""
+        links = [link for link in self._links.values() if link.kind == LinkKind.MESSAGES]
+        up = {link.peer for link in links if link.channel is not None and link.is_hidden == link.is_reversed}
+        now_ns = self._clock.time_ns()
+        missed_s = {link.peer: 0 for link in links if link.peer not in up}
+        missed_s |= {peer: max(0, now_ns - error.since_ns) // 10**9 for peer, error in self._errors.items()}
+        return LinkStates(up, up & {link.peer for link in links if link.is_hidden}, missed_s)
 
     def round_trip_ns(self, peer: int) -> int:
         """Returns the round-trip time of the last ping to `peer`, or 0 if unknown."""
@@ -424,6 +442,15 @@ class PeerNetwork:
                 for channel in self._channels(other):
                     channel.end(f"this node is a copy, as node {peer} says")
 
+    async def serve_reversed(self, greeted: Greeted, kind: LinkKind, address: PeerAddress) -> None:
+        stream, certificate, welcome = greeted
+        name = ca.name_of(certificate)
+        assert name is not None
+        hello = PeerHello(kind, name.cluster_id, name.node_id, welcome.incarnation, welcome.process)
+        channel = IncomingChannel(stream, hello, self, name, certificate.issuer)
+        channel.push(SIGN_OF_LIFE)
+        await self._server.serve_member(channel, str(address))
+
     # --- server.ServerOwner ---
 
     def server_context(self) -> ssl.SSLContext:
@@ -513,10 +540,20 @@ class PeerNetwork:
             link = self._links.get((channel.peer, kind))
             if link is not None and link.channel is None:
                 link.hurry()  # it is alive
+                if link.is_hidden and kind == channel.hello.link:
+                    channel.ask_to_dial_back()
 
     def incoming_closed(self, channel: IncomingChannel) -> None:
         del self._incoming[channel]
         self._incarnations.ended(channel.peer)
+
+    def needs_connection(self, hello: PeerHello) -> bool:
+        link = self._links.get((hello.node_id, hello.link))
+        return link is not None and link.needs_connection
+
+    def adopt(self, stream: TlsStream, hello: PeerHello) -> bool:
+        link = self._links.get((hello.node_id, hello.link))
+        return link is not None and link.adopt(stream, hello.incarnation)
 
     def decode(self, peer: int, values: Sequence[Any]) -> Sequence[Message]:
         try:

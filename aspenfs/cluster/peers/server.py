@@ -26,7 +26,7 @@ from aspenfs.cluster.peers import addresses, ca, frames
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.cluster.peers.ca import NodeName
 from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
-from aspenfs.cluster.peers.frames import Parts, PeerFrameType, PeerHello, PeerRequest, PeerWelcome
+from aspenfs.cluster.peers.frames import Direction, Parts, PeerFrameType, PeerHello, PeerRequest, PeerWelcome
 from aspenfs.cluster.peers.links import UNSENT_BYTES
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.cluster.raft.messages import Message
@@ -51,6 +51,8 @@ AtOnce = Callable[[int, Any, Callable[[Any], None]], None]  # without a task: se
 # connection, which has not run, or None if the answer ends it.
 ClientHandler = Callable[[TlsStream, int, bytes, str], Awaitable[PeerChannel | None]]
 _CLIENT_GREETINGS = (PeerFrameType.ATTACH, PeerFrameType.LOGIN, PeerFrameType.LOGOUT)
+
+SIGN_OF_LIFE = frames.encode(PeerFrameType.PONG, (0,))
 
 _LINES_MAX, _LINES_S = 20, 10  # at most so many log lines about refused clients in so many seconds
 
@@ -82,6 +84,12 @@ class ServerOwner(Protocol):
 
     def incoming_closed(self, channel: "IncomingChannel") -> None: ...
 
+    def needs_connection(self, hello: PeerHello) -> bool:
+        """Whether this node's link to the sender of `hello`, of the same kind, needs a connection."""
+
+    def adopt(self, stream: TlsStream, hello: PeerHello) -> bool:
+        """Hands a reversed connection to that link. Returns False if it does not need one."""
+
     def decode(self, peer: int, values: Sequence[Any]) -> Sequence[Message]:
         """Validates and builds the Raft messages of `peer` from decoded msgpack. Raises ProtocolError."""
 
@@ -96,7 +104,7 @@ class ServerOwner(Protocol):
 
 
 class IncomingChannel(PeerChannel):
-    """A connection that another member made. It receives Raft messages and requests, and sends answers."""
+    """A connection on which another member sends Raft messages and requests, and this node answers."""
 
     def __init__(
         self, stream: TlsStream, hello: PeerHello, owner: ServerOwner, name: NodeName, issuer: x509.Name
@@ -144,7 +152,13 @@ class IncomingChannel(PeerChannel):
 
     def _on_ping_interval(self) -> None:
         # Unasked: the other end's own ping may wait behind a long frame on a slow line.
-        self.push(frames.encode(PeerFrameType.PONG, (0,)))
+        self.push(SIGN_OF_LIFE)
+        self.ask_to_dial_back()
+
+    def ask_to_dial_back(self) -> None:
+        """Asks the peer for a reversed connection, if this node's link to it needs one."""
+        if self.hello.direction is Direction.OFFERS_REVERSAL and self._owner.needs_connection(self.hello):
+            self.push(frames.encode(PeerFrameType.DIAL_BACK, ()))
 
     def _start(self, request: PeerRequest) -> None:
         if request.number in self._running:
@@ -237,16 +251,18 @@ class PeerServer:
             if channel is None:
                 stream.close()
         if isinstance(channel, IncomingChannel):
-            await self._serve(channel, address)
+            addresses.tune(sock, unsent_bytes=UNSENT_BYTES[channel.hello.link], silence_ms=PEER_IDLE_MS)
+            if channel.hello.direction is not Direction.REVERSED:
+                await self.serve_member(channel, address)
+            elif not self._owner.adopt(stream, channel.hello):
+                stream.close()
         elif channel is not None:
             await channel.run()
         elif cause:
             self._tell(address, "it was crowded out" if stranger.crowded_out else cause)
 
-    async def _serve(self, channel: IncomingChannel, address: str) -> None:
-        addresses.tune(
-            channel.stream.socket, unsent_bytes=UNSENT_BYTES[channel.hello.link], silence_ms=PEER_IDLE_MS
-        )
+    async def serve_member(self, channel: IncomingChannel, address: str) -> None:
+        """Runs a member's connection until it ends."""
         where = f"node={channel.peer} link={channel.hello.link.name.lower()} address={address}"
         log.info("peers: %s connected", where)
         self._owner.incoming_opened(channel)
@@ -301,6 +317,9 @@ class PeerServer:
         hello = frames.decode_hello(payload)
         await self._owner.check_client(name, hello, stranger.host)
         await stream.send([frames.encode_welcome(self._owner.welcome())])
+        if hello.direction is Direction.REVERSED:
+            # Its sign of life shows that it accepts this node, and has read the welcome by itself.
+            await stream.receive(PEER_GREETING_BYTES_MAX)
         return IncomingChannel(stream, hello, self._owner, name, certificate.issuer)
 
     def _make_room(self) -> None:

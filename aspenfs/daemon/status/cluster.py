@@ -13,6 +13,7 @@ from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members import overview
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.reports import MemberReport, MemberReports
+from aspenfs.cluster.members.roles import Roles
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.members.wall_clocks import wall_clock_problems
 from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
@@ -55,6 +56,7 @@ class ClusterFacts(NamedTuple):
     health_checks: Callable[[], Sequence[ClusterProblem]]  # of this node
     reports: MemberReports  # the problems that other members report
     upgrades: LevelUpgrader
+    roles: Roles
 
 
 class ClusterStatus(NamedTuple):
@@ -75,7 +77,11 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         facts.reports.causes(facts.node),
         facts.reports.releases(facts.node),
     )
-    problems = overview.problems(rows, consensus.configuration, consensus.leader, facts.node, now_ns)
+    reach = facts.roles.describe()
+    problems = overview.problems(
+        rows, consensus.configuration, consensus.leader, facts.node, now_ns, reach.apart
+    )
+    problems += reach.problems
     verdict, quarantine = facts.states()
     name = partial(overview.name_of, members)
     problems = overview.state_problems(verdict, quarantine, facts.node, name) + problems
@@ -105,6 +111,8 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     if outdated:
         missing = [text for needed, text in levels.MISSING.items() if needed > level]
         fields["upgrade"] = {"members": outdated, "until_then": missing}
+    if reach.stays_learner:
+        fields["stays_learner"] = reach.stays_learner
     rates = facts.clocks.rates
     if rates:
         fields["clocks"] = [
@@ -125,7 +133,9 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         "has_leader": int(bool(consensus.leader)),
         "term": consensus.term,
         "members": len(shown),
-        "members_unreachable": sum(row["state"] == "unreachable" for row in shown),
+        "members_unreachable": sum(
+            row["state"] == "unreachable" and reach.apart.get(row["id"], True) for row in shown
+        ),
         "members_in_trouble": sum(bool(report.problems) for report in reports.values()),
         "blobs_missing": chunk_store.missing,
         "blobs_unavailable": chunk_store.unavailable,

@@ -39,7 +39,7 @@ HELP: Final = {
     "has_leader": "1 if this node knows a leader.",
     "lag": "Log entries that this node is behind the leader.",
     "members": "Members of the cluster.",
-    "members_unreachable": "Members that this node cannot reach.",
+    "members_unreachable": "Members that this node cannot reach, except those that are only a warning.",
     "members_in_trouble": "Other members that report a problem.",
     "members_diverged": "Members whose state differs from that of the majority.",
     "states_disagree": "1 if the members' states differ and none has a majority.",

@@ -9,6 +9,7 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.peers import frames
+from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock
 from aspenfs.limits import REPORT_PROBLEM_BYTES_MAX, REPORT_PROBLEMS_MAX, REPORT_S
@@ -42,6 +43,9 @@ class Wires:
     def reached_at(self) -> Mapping[int, str]:
         return {node: f"192.0.2.{node}:7420" for node in self.connected()}
 
+    def link_states(self) -> LinkStates:
+        return LinkStates(self.connected(), self.connected() & {3}, {4: 7})
+
     def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
         self.heard = reached_at
 
@@ -59,6 +63,7 @@ def test_every_member_learns_what_is_wrong_with_another_and_that_it_is_over() ->
         assert {node: report.problems for node, report in a.latest.items()} == {2: (FULL,)}
         assert a.latest[2].ahead_ns == 3_600 * 10**9
         assert wires[1].heard == {1: "192.0.2.1:7420", 3: "192.0.2.3:7420"}
+        assert a.latest[2].links == LinkStates({1, 3}, {3}, {4: 7})
         assert a.causes(1) == {2: FULL.cause}
         assert a.releases(1) == {1: "1.1", 2: "1.2"}
         troubles.clear()

@@ -12,7 +12,6 @@ from aspenfs.cluster.peers import credentials
 from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
 from tests.mount.clusters import NAME, Cluster, Node
-from tests.mount.mounting import alive
 from tests.sizes import cases, long_only
 
 SMALL_LOG = True
@@ -142,27 +141,16 @@ def test_node_that_reaches_nobody_says_whom_it_tried(cluster: Cluster, stranger:
 
 
 @long_only
-def test_join_to_an_address_where_nobody_finds_it_ends_and_is_mended_by_a_mount(
+def test_a_member_that_advertises_a_wrong_address_serves_and_is_mended_by_a_mount(
     cluster: Cluster, stranger: Node
 ) -> None:
     """It listens on loopback alone: else the others find it where it comes from."""
     nowhere, here = (cluster.network.advertise(number) for number in (5, stranger.number))
-    said = refused_impatient_join(
-        stranger,
-        "_UNREACHED_S",
-        cluster.ticket(),
-        str(stranger.mountpoint),
-        "--listen",
-        "127.0.0.1:0",
-        "--advertise",
-        nowhere,
-        "--name",
-        "n4",
-    )
-    assert f"others look for it at {nowhere}" in said
-    assert "mount it with -o advertise=HOST:PORT" in said
-    assert not stranger.is_mounted()
-    assert not alive(int((stranger.state / "daemon.pid").read_text()))
+    options = ("--listen", "127.0.0.1:0", "--advertise", nowhere, "--name", "n4")
+    said = stranger.aspen("join", cluster.ticket(), str(stranger.mountpoint), *options).decode()
+    stranger._started()
+    assert "it cannot be dialled" in said
+    stranger.stop()
     problem = f"the learner n4 is unreachable at {nowhere}"
     cluster.wait_for(lambda: problem in str(cluster.wait_leader().call("status")["problems"]))
     stranger.start(f"listen={cluster.network.listen(stranger.number)},advertise={here}")

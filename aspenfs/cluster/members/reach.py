@@ -1,0 +1,91 @@
+"""Judges which members reach each other, from this node's links and those that the others report.
+
+A member is *hidden* if another one cannot dial it, as behind NAT. It dials out instead, so only two hidden
+members can be *apart*: both run, but they have no connection. A firewall between two hosts does the same.
+
+Not here: the connections (`cluster/peers/links.py`), collecting the reports (`reports.py`).
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from aspenfs.cluster.peers.network import LinkStates
+from aspenfs.host.problem import ClusterProblem
+
+APART_S: Final = 5  # longer than a report is out of date
+_MEND: Final = "let one of the two be dialled: forward its port and mount it with -o advertise=HOST:PORT"
+
+
+class Reach:
+    """The links of this node and of the members that it is connected with, by node id."""
+
+    def __init__(self, views: Mapping[int, LinkStates]) -> None:
+        self._views = views
+        self._running = set(views).union(*(view.connected for view in views.values()))
+        self.hidden = set[int]().union(*(view.hidden for view in views.values()))
+
+    def _missed_s(self, one: int, other: int) -> list[int]:
+        """Returns for how long each of the two has missed the other, if known; -1 if it does not."""
+        ends = ((one, other), (other, one))
+        return [self._views[node].missed_s.get(peer, -1) for node, peer in ends if node in self._views]
+
+    def apart(self) -> list[tuple[int, int]]:
+        """Returns the pairs of members that both run, and have missed each other for a while."""
+        missed = {
+            (min(node, peer), max(node, peer))
+            for node, view in self._views.items()
+            for peer in view.missed_s.keys() & self._running
+        }
+        return sorted(pair for pair in missed if min(self._missed_s(*pair)) >= APART_S)
+
+    def obstacle(self, node: int, voters: Sequence[int], name: Callable[[int], str], for_s: int = 0) -> str:
+        """Returns why a learner would weaken the cluster as a voter, or "".
+
+        A missing connection counts when it is `for_s` old.
+        """
+        is_hidden = node in self.hidden
+        for voter in voters:
+            # The voter's view decides, because one that lags refuses a member that it does not know yet.
+            missed_s = next(iter(self._missed_s(voter, node)), -1)
+            if missed_s >= for_s and (is_hidden or voter in self._running):
+                return f"it has no connection with the voter {name(voter)}"
+        if is_hidden and len(voters) % 2:
+            # The next member may be hidden too, and then the number stays even.
+            return (
+                f"it cannot be dialled, and {len(voters) + 1} voters would survive no more failures than "
+                f"{len(voters)}"
+            )
+        return ""
+
+    def better_leader(self, leader: int, voters: Sequence[int]) -> int | None:
+        """Returns a voter that reaches all running members, if the leader is hidden and does not."""
+        if leader not in self.hidden or not any(leader in pair for pair in self.apart()):
+            return None
+        known = (voter for voter in voters if voter in self._views)
+        return next(
+            (voter for voter in known if self._views[voter].connected >= self._running - {voter}), None
+        )
+
+
+def is_serious(pair: tuple[int, int], voters: Sequence[int], leader: int) -> bool:
+    """Whether it endangers the cluster or stops a member that these two are apart."""
+    return leader in pair or set(pair) <= set(voters)
+
+
+def describe_apart(
+    pair: tuple[int, int], voters: Sequence[int], leader: int, name: Callable[[int], str]
+) -> ClusterProblem:
+    """Returns what it costs that two members are apart, and how to mend it."""
+    one, other = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
+    if one == leader:
+        cost = f"{name(other)} gets no changes and serves nothing while {name(one)} leads"
+        advice = f"aspen leader transfer to a voter that reaches both, or {_MEND}"
+    elif other in voters:
+        cost = "their votes do not add up, so the cluster survives fewer failures"
+        advice = f"aspen member demote one of them, or {_MEND}"
+    else:
+        cost = (
+            "files and locks pass between them more slowly, and aspen secrets unseal on one misses the other"
+        )
+        advice = f"all else works; to end it, {_MEND}"
+    return ClusterProblem(f"{name(one)} and {name(other)} cannot reach each other: {cost}", advice)

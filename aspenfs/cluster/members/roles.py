@@ -1,0 +1,109 @@
+"""The changes of role that the leader makes by itself, and what the status says about those that it does not.
+
+It promotes a learner that has caught up, unless that would weaken the cluster. And it hands over if it is
+hidden and so cannot serve another hidden member. Not here: the rules (`reach.py`), the changes themselves
+(`manager.py`).
+"""
+
+import logging
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.members.manager import MemberManager
+from aspenfs.cluster.members.overview import name_of
+from aspenfs.cluster.members.reach import APART_S, describe_apart, is_serious
+from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.limits import TICK_MS
+
+logger = logging.getLogger(__name__)
+
+
+class ReachStatus(NamedTuple):
+    """What the status says about members that do not reach each other."""
+
+    problems: list[ClusterProblem]
+    warnings: list[ClusterProblem]
+    apart: dict[
+        int, bool
+    ]  # the members that run but that this node cannot reach, and whether that is serious
+    stays_learner: str  # why this node is not promoted, or ""
+
+
+class Roles:
+    """Keeps the members' roles fit for their connections. `own` is this node's id."""
+
+    def __init__(self, members: MemberManager, reports: MemberReports, own: int) -> None:
+        self._members, self._reports, self._own = members, reports, own
+        self._name = partial(name_of, members)
+        self._logged: dict[int, str] = {}
+
+    def _candidates(self) -> list[int]:
+        """Returns the learners that are to become voters."""
+        learners = self._members.configuration.learners
+        table = self._members.table() if learners else {}
+        return [node for node in learners if node in table and table[node].promote]
+
+    def _obstacle(self, node: int, for_s: int) -> str:
+        voters = self._members.configuration.voters
+        return self._reports.reach(self._own).obstacle(node, voters, self._name, for_s)
+
+    async def run(self) -> None:
+        """Changes roles while this node leads. Runs for ever."""
+        members = self._members
+        while True:
+            await trio.sleep(4 * TICK_MS / 1000)
+            if members.leader != self._own:
+                continue
+            for node in filter(members.has_caught_up, self._candidates()):
+                try:
+                    await self._promote(node)
+                except errors.AspenError as error:
+                    self._log_once(node, f"not promoted yet: {error}")
+            heir = self._reports.reach(self._own).better_leader(self._own, members.configuration.voters)
+            if heir is not None:
+                try:
+                    await members.lead(heir)
+                    logger.info("node=%d leads now, because it reaches all members", heir)
+                except errors.AspenError as error:
+                    self._log_once(heir, f"does not lead yet: {error}")
+
+    async def _promote(self, node: int) -> None:
+        if not self._obstacle(node, APART_S):
+            await self._reports.collect()
+        if obstacle := self._obstacle(node, 0):
+            raise errors.Busy(obstacle)
+        if node in self._candidates():  # still, after the wait
+            await self._members.promote(node)
+            logger.info("node=%d name=%s promoted", node, self._name(node))
+
+    def _log_once(self, node: int, text: str) -> None:
+        if self._logged.get(node) != text:
+            self._logged[node] = text
+            logger.info("node=%d %s", node, text)
+
+    def describe(self) -> ReachStatus:
+        """Returns the members that are apart, and the learners that are not promoted."""
+        voters, leader = self._members.configuration.voters, self._members.leader
+        found = ReachStatus([], [], {}, "")
+        for pair in self._reports.reach(self._own).apart():
+            serious = is_serious(pair, voters, leader)
+            (found.problems if serious else found.warnings).append(
+                describe_apart(pair, voters, leader, self._name)
+            )
+            if self._own in pair:
+                found.apart.update(dict.fromkeys(set(pair) - {self._own}, serious))
+        obstacles = {node: self._obstacle(node, APART_S) for node in self._candidates()}
+        found.warnings.extend(
+            ClusterProblem(
+                f"{self._name(node)} stays a learner: {obstacle}",
+                f"it has all data and serves it. It becomes a voter when that changes, or by aspen member "
+                f"promote {self._name(node)}; aspen member demote {self._name(node)} keeps it a learner",
+            )
+            for node, obstacle in obstacles.items()
+            if obstacle
+        )
+        return found._replace(stays_learner=obstacles.get(self._own, ""))
