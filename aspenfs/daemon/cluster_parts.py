@@ -84,6 +84,7 @@ class ClusterParts:
             has_network=self.has_network,
         )
         self.reports = MemberReports(peers, clock, self.health_checks, installed.release())
+        peers.detour = lambda to: self.reports.reach(store.node_id).between(store.node_id, to)
         self.roles = Roles(self.members, self.reports, store.node_id)
         self.catching_up = StateFetcher(store, peers, path)
         self.transfers = StateTransferServer(

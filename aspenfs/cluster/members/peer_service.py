@@ -6,6 +6,7 @@ folder), the members (`manager.py`), the addresses to listen on (`cluster/peers/
 
 import functools
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Set
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,9 @@ logger = logging.getLogger(__name__)
 
 _INTRODUCE_AGAIN_S = 5.0
 _LOOK_AT_ADDRESSES_S = 5.0
+_FORWARD = "member.forward"  # the body is a member, and the kind and body of a request for it
+# The kinds of request that a third member may forward: small ones, whose handlers ignore the sender.
+_FORWARDED = ("delegation.", "secrets.unseal")
 
 Handler = Callable[[NodeId, Any], Awaitable[Any]]
 
@@ -50,7 +54,9 @@ class DeferredPeers:
 
     def __init__(self) -> None:
         self._network: PeerNetwork | None = None
-        self._handlers: dict[str, Handler] = {}
+        self._handlers: dict[str, Handler] = {_FORWARD: self._forward}
+        # Returns a member that reaches the given one, if this node is apart from it.
+        self.detour: Callable[[int], int | None] = lambda to: None
         self._handlers_at_once: dict[str, AtOnce] = {}
 
     def attach(self, network: PeerNetwork) -> None:
@@ -70,7 +76,17 @@ class DeferredPeers:
         """Sends a request and returns its answer. Raises PeerUnreachable, or the peer's error."""
         if self._network is None:
             raise errors.PeerUnreachable("this node has no network")
+        if kind.startswith(_FORWARDED) and to not in self.connected() and (third := self.detour(to)):
+            to, kind, body = third, _FORWARD, (to, kind, body)
         return await self._network.request(to, kind, body, timeout_s=timeout_s)
+
+    async def _forward(self, sender: NodeId, request: Any) -> Any:
+        """Answers `member.forward`. It ends when the sender gives up."""
+        assert self._network is not None
+        match request:
+            case (int() as to, str() as kind, body) if kind.startswith(_FORWARDED) and to in self.connected():
+                return await self._network.request(to, kind, body, timeout_s=math.inf)
+        raise errors.PeerUnreachable("that request cannot be forwarded")
 
     def handle_at_once(self, kind: str, handler: AtOnce) -> None:
         self._handlers_at_once[kind] = handler

@@ -38,6 +38,12 @@ class Reach:
         }
         return sorted(pair for pair in missed if min(self._missed_s(*pair)) >= APART_S)
 
+    def between(self, one: int, other: int) -> int | None:
+        """Returns a member that reaches both of two that are apart."""
+        if (min(one, other), max(one, other)) not in self.apart():
+            return None
+        return next((node for node, view in self._views.items() if view.connected >= {one, other}), None)
+
     def obstacle(self, node: int, voters: Sequence[int], name: Callable[[int], str], for_s: int = 0) -> str:
         """Returns why a learner would weaken the cluster as a voter, or "".
 
@@ -47,7 +53,10 @@ class Reach:
         for voter in voters:
             # The voter's view decides, because one that lags refuses a member that it does not know yet.
             missed_s = next(iter(self._missed_s(voter, node)), -1)
-            if missed_s >= for_s and (is_hidden or voter in self._running):
+            is_missed = missed_s >= for_s and (is_hidden or voter in self._running)
+            if is_missed or (
+                is_hidden and voter not in self._views
+            ):  # 0.2.0 reports no links, and only dials
                 return f"it has no connection with the voter {name(voter)}"
         if is_hidden and len(voters) % 2:
             # The next member may be hidden too, and then the number stays even.
@@ -84,8 +93,6 @@ def describe_apart(
         cost = "their votes do not add up, so the cluster survives fewer failures"
         advice = f"aspen member demote one of them, or {_MEND}"
     else:
-        cost = (
-            "files and locks pass between them more slowly, and aspen secrets unseal on one misses the other"
-        )
+        cost = "files and locks pass between them more slowly, through a third member"
         advice = f"all else works; to end it, {_MEND}"
     return ClusterProblem(f"{name(one)} and {name(other)} cannot reach each other: {cost}", advice)

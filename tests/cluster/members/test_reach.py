@@ -18,6 +18,7 @@ def seen_by(node):
 
 def test_every_member_names_the_two_that_are_apart():
     assert [seen_by(node).apart() for node in VIEWS] == [[(3, 4)]] * 4
+    assert (seen_by(4).between(4, 3), seen_by(4).between(4, 2)) == (1, None)
 
 
 def test_a_member_that_is_down_or_has_just_started_is_not_apart():
@@ -31,6 +32,7 @@ def test_a_hidden_learner_votes_only_if_it_reaches_all_voters_and_makes_their_nu
         assert not reach.obstacle(4, [1, 2], NAME)
         assert "2 voters would survive no more failures than 1" in reach.obstacle(4, [1], NAME)
         assert "no connection with the voter n3" in reach.obstacle(4, [1, 3], NAME)
+    assert "the voter n2" in Reach({1: VIEWS[1], 4: VIEWS[4]}).obstacle(4, [1, 2], NAME), "2 runs 0.2.0"
 
 
 def test_another_learner_waits_only_for_a_running_voter_that_misses_it():

@@ -125,6 +125,11 @@ def test_two_members_behind_nat_are_named_and_still_share_files_and_locks():
         for node in (home, office, home):
             node.sh(f"flock -n files/lock true; {count}; seq 500000 >> files/large")
         assert office.sh("cat files/count; wc -l < files/large") == "60\n1500000\n"
+        shares = first.aspen("secrets", "init")
+        for node in cluster:
+            node.catch_up()
+        office.aspen("secrets", "unseal", "--cluster", stdin=shares)
+        assert not home.figure("secrets_sealed")
         office.aspen("member", "demote", "n4")
         cluster.wait_for(lambda: "stays a learner" not in str(told(first, "warnings")))
         assert roles(first) == {"n1": "voter", "n2": "voter", "n3": "voter", "n4": "learner"}

@@ -59,7 +59,7 @@ class Recalls:
         if answer == DONE:
             await self._store.barrier(inodes)
             return
-        if self._peers is None or grant.holder not in self._peers.connected():
+        if self._peers is None or (answer != BUSY and grant.holder not in self._peers.connected()):
             wait_ms = limits.RECALL_UNREACHABLE_MS
         else:
             wait_ms = limits.RECALL_SILENT_MS
