@@ -230,6 +230,12 @@ def find_keeper(state: Path) -> int:
     return 0
 
 
+def find_tunnels(daemon: int) -> set[int]:
+    """Returns the pids of a daemon's tunnels for Iroh. It has at most one."""
+    command = ["pgrep", "--parent", str(daemon), "--full", "aspenfs.cluster.tunnel.process"]
+    return set(map(int, subprocess.run(command, capture_output=True, check=False).stdout.split()))
+
+
 def kill_keeper(state: Path) -> bool:
     """SIGKILL for the keeper of a state directory alone. Returns whether there was one."""
     if keeper := find_keeper(state):

@@ -119,13 +119,13 @@ class HostNetwork(Network):
 
     def __init__(self, nodes: int, *, whole: bool = False) -> None:
         self.nodes = range(1, nodes + 1)
-        self._bridge = Host()
+        self.bridge = Host()
         self.hosts: dict[int, Host] = {}
         self._inner: list[Host] = []
         self._unmended = set(self.nodes)
         try:
-            self._bridge.run("ip", "link", "add", "bridge", "type", "bridge")
-            self._bridge.run("ip", "link", "set", "bridge", "up")
+            self.bridge.run("ip", "link", "add", "bridge", "type", "bridge")
+            self.bridge.run("ip", "link", "set", "bridge", "up")
             for node in self.nodes:
                 self.hosts[node] = Host(whole=whole)
                 self._connect(node)
@@ -136,7 +136,7 @@ class HostNetwork(Network):
 
     def _connect(self, node: int) -> None:
         host = self.hosts[node]
-        self._bridge.run(
+        self.bridge.run(
             "ip",
             "-batch",
             "-",
@@ -192,8 +192,45 @@ class HostNetwork(Network):
             self._ways(source, {node: _ethernet(node) for node in self.nodes if node != source})
 
     def close(self) -> None:
-        for host in (*self._inner, *self.hosts.values(), self._bridge):
+        for host in (*self._inner, *self.hosts.values(), self.bridge):
             host.close()
+
+
+class NatNetwork(HostNetwork):
+    """Each `hidden` node is behind a router of its own, which has the node's address on the bridge."""
+
+    def __init__(self, nodes, hidden):
+        super().__init__(nodes)
+        self.inner = {node: self.behind_nat(node, whole=False) for node in hidden}
+
+    def place(self, node):
+        return self.inner.get(node, self.hosts[node]).place
+
+    def listen(self, node):
+        return f"*:{PORT}" if node in self.inner else super().listen(node)
+
+    def renumber(self, node):
+        """The router gets another public address, and the host another private one."""
+        for host, old, new, gateway in (
+            (self.hosts[node], f"10.77.0.{node}", f"10.77.0.{100 + node}", "10.77.0.254"),
+            (self.inner[node], "192.168.77.2", "192.168.77.9", "192.168.77.1"),
+        ):
+            changes = f"address del {old}/24 dev eth0\naddress add {new}/24 dev eth0\n"
+            host.run("ip", "-batch", "-", stdin=f"{changes}route replace default via {gateway}\n")
+
+
+class IrohNetwork(HostNetwork):
+    """The nodes listen on `iroh:` addresses, and each host drops the TCP that arrives from the others."""
+
+    def _connect(self, node: int) -> None:
+        super()._connect(node)
+        chain = "chain in { type filter hook input priority 0; iifname eth0 meta l4proto tcp drop; }"
+        self.hosts[node].run("nft", "-f", "-", stdin=f"table inet filter {{\n{chain}\n}}\n")
+
+    def listen(self, node: int) -> str:
+        return f"iroh:{super().listen(node)}"
+
+    advertise = listen
 
 
 def _address(node: int) -> str:

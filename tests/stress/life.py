@@ -2,7 +2,7 @@
 
     tools/stress life [--minutes 5 | --rounds N | --crashes N] [--seed N] [--nodes 3] [--clients N]
                       [--mode wsync|nowsync|mixed] [--episodes NAME,...] [--without NAME,...]
-                      [--wheel FILE] [--json FILE]
+                      [--iroh] [--wheel FILE] [--json FILE]
 
 It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
 run, not its timing. docs/dev/stress.md is the manual.
@@ -18,6 +18,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+from aspenfs.cluster.tunnel import sockets
 from tests.mount.clusters import MODES
 from tests.mount.life.run import EPISODES, NEED_KEEPER, SNAPSHOT, Life, Report, possible
 from tests.mount.networks import namespaces_work, without_mounts
@@ -46,6 +47,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
     )
+    parser.add_argument(
+        "--iroh", action="store_true", help="all hosts use Iroh, and TCP between them is dropped"
+    )
     parser.add_argument("--episodes", type=names, metavar="NAME,...", help="only these")
     parser.add_argument("--without", type=names, default=set(), metavar="NAME,...", help="not these")
     parser.add_argument(
@@ -57,11 +61,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     parser = arguments.parser
     episodes = arguments.episodes or (set(EPISODES) if arguments.crashes is None else NEED_KEEPER)
-    chosen = possible(episodes - arguments.without, arguments.nodes, arguments.clients)
+    chosen = possible(episodes - arguments.without, arguments.nodes, arguments.clients, iroh=arguments.iroh)
     if not chosen:
-        parser.error("no episode is left for these hosts; choose others, or --nodes 3 and --clients 1")
-    if arguments.wheel and arguments.clients:
-        parser.error("--clients runs only the checkout, and not --wheel")
+        parser.error("no episode is left for these hosts; choose others, or --nodes 3, --clients 1 or --iroh")
+    if arguments.wheel and (arguments.clients or arguments.iroh):
+        parser.error("--clients and --iroh run only the checkout, and not --wheel")
     if arguments.wheel and not (arguments.wheel.is_file() and arguments.wheel.suffix == ".whl"):
         parser.error(f"{arguments.wheel} is not a wheel; those of the releases are in tests/compat/")
     if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/daemon/keeper.py").exists():
@@ -76,7 +80,9 @@ def run(arguments: argparse.Namespace) -> int:
         parser.error("--crashes needs the episode `crash`, and a release that has a keeper")
     if os.geteuid():
         parser.error("it mounts disks and makes network namespaces; run it as root")
-    enter_own_namespace()
+    if arguments.iroh and not (sockets.is_installed() and namespaces_work()):
+        parser.error("--iroh needs network namespaces, and the extra aspenfs[iroh] in .venv")
+    enter_own_namespace(offline=arguments.iroh)
     say = partial(print, flush=True)
     say(f"seed {arguments.seed}")
     release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
@@ -85,6 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
             arguments.seed,
             nodes=arguments.nodes,
             clients=arguments.clients,
+            iroh=arguments.iroh,
             mode=arguments.mode,
             release=release,
             say=say,
@@ -107,14 +114,16 @@ def run(arguments: argparse.Namespace) -> int:
     return 1 if report.findings else 0
 
 
-def enter_own_namespace() -> None:
+def enter_own_namespace(*, offline: bool) -> None:
     """Starts the program anew in a mount namespace of its own, where that is allowed.
 
     Another program's new namespace would copy the mounts, and keep their daemons alive after umount.
+    `offline` adds an empty network namespace, so that a restored backup cannot run Iroh in the machine's.
     """
     if "ASPEN_STRESS_INSIDE" not in os.environ and namespaces_work():
         script = f'{without_mounts()}; ASPEN_STRESS_INSIDE=1 exec "$@"'
-        os.execvp("unshare", ["unshare", "--mount", "sh", "-c", script, "sh", sys.executable, *sys.argv])
+        kinds = ["--mount", "--net"] if offline else ["--mount"]
+        os.execvp("unshare", ["unshare", *kinds, "sh", "-c", script, "sh", sys.executable, *sys.argv])
 
 
 def names(text: str) -> set[str]:

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.mount.clusters import Cluster
-from tests.mount.networks import PORT, HostNetwork
+from tests.mount.networks import NatNetwork
 from tests.sizes import long_only
 
 pytestmark = pytest.mark.mount
@@ -19,27 +19,6 @@ until [ -e {stop} ]; do
     if seq $i 20000 | dd of=files/{name}-$i conv=fsync status=none; then echo $i; fi
 done 2>/dev/null
 """
-
-
-class NatNetwork(HostNetwork):
-    def __init__(self, nodes, hidden):
-        super().__init__(nodes)
-        self.inner = {node: self.behind_nat(node, whole=False) for node in hidden}
-
-    def place(self, node):
-        return self.inner.get(node, self.hosts[node]).place
-
-    def listen(self, node):
-        return f"*:{PORT}" if node in self.inner else super().listen(node)
-
-    def renumber(self, node):
-        """The router gets another public address, and the host another private one."""
-        for host, old, new, gateway in (
-            (self.hosts[node], f"10.77.0.{node}", f"10.77.0.{100 + node}", "10.77.0.254"),
-            (self.inner[node], "192.168.77.2", "192.168.77.9", "192.168.77.1"),
-        ):
-            changes = f"address del {old}/24 dev eth0\naddress add {new}/24 dev eth0\n"
-            host.run("ip", "-batch", "-", stdin=f"{changes}route replace default via {gateway}\n")
 
 
 def join(cluster, node):

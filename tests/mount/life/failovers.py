@@ -80,6 +80,15 @@ def client_cut(world: World, rng: random.Random) -> None:
         world.cluster.mend()
 
 
+def client_tunnel(world: World, rng: random.Random) -> None:
+    """SIGKILL for the tunnel of a client or of its member, several times, under the same programs."""
+    host = rng.choice(world.clients)
+    with _programs(world, rng, host, rng.choice(world.nodes)) as events:
+        for _ in range(rng.randint(2, 4)):
+            with _fault(world, rng, host, DEATH, events):
+                takeovers.kill_tunnels(world, [rng.choice([host, _member(world, host)])])
+
+
 def failover(world: World, rng: random.Random) -> None:
     """A client's member is killed, stopped, cut off or unmounted, or evicts it, under the same programs."""
     world.explain(r"dead mount", r"a successor starts", r"was not committed when", r"secrets are sealed")

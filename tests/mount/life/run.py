@@ -50,6 +50,7 @@ NEED_CLIENTS: Final = _by_name(
     failovers.client_kill,
     failovers.client_cut,
     failovers.failover,
+    failovers.client_tunnel,
 )
 ADMINISTRATION: Final = _by_name(
     administration.restart,
@@ -59,11 +60,13 @@ ADMINISTRATION: Final = _by_name(
     administration.replace,
     takeovers.handover,
     takeovers.crash,
+    takeovers.tunnel,
     *NEED_CLIENTS.values(),
 )
 SNAPSHOT: Final = snapshots.snapshot.__name__
 EPISODES: Final = USE | _by_name(snapshots.snapshot) | ADMINISTRATION
-NEED_THREE_NODES: Final = frozenset({"partition", "replace", "failover"})
+NEED_THREE_NODES: Final = frozenset({"partition", "replace", "failover", "tunnel"})
+NEED_IROH: Final = frozenset({"tunnel", "client_tunnel"})
 NEED_KEEPER: Final = frozenset({"handover", "crash"})
 
 
@@ -83,9 +86,10 @@ class Report(NamedTuple):
     counts: dict[str, int]  # of takeovers, of the errors that programs saw in them, and of snapshots
 
 
-def possible(chosen: Collection[str], nodes: int, clients: int) -> list[str]:
+def possible(chosen: Collection[str], nodes: int, clients: int, *, iroh: bool) -> list[str]:
     """Gives those of the chosen episodes that a cluster with so many nodes and clients can have."""
     impossible = {*(() if nodes >= 3 else NEED_THREE_NODES), *(() if clients else NEED_CLIENTS)}
+    impossible.update(() if iroh else NEED_IROH)
     return [name for name in EPISODES if name in chosen and name not in impossible]
 
 
@@ -115,13 +119,14 @@ class Life:
         *,
         nodes: int = 3,
         clients: int = 0,
+        iroh: bool = False,
         mode: str | None = None,
         release: Release | None = None,
         say: Callable[[str], object] = lambda _: None,
     ) -> None:
         self._seed, self._nodes, self._release, self._say = seed, nodes, release, say
         self._modes = [mode] if mode else [one for one in MODES if nodes > 1 or one != "mixed"]
-        self._clients = clients
+        self._clients, self._iroh = clients, iroh
         self._world: World | None = None
         self._clusters, self._step, self._episode, self._mode = 0, 0, "", ""
         self._findings: list[Finding] = []
@@ -139,9 +144,8 @@ class Life:
         begun = time.monotonic()
         durations: dict[str, list[float]] = {}
         try:
-            for step, name in enumerate(
-                schedule(self._seed, possible(chosen, self._nodes, self._clients), rounds), 1
-            ):
+            names = possible(chosen, self._nodes, self._clients, iroh=self._iroh)
+            for step, name in enumerate(schedule(self._seed, names, rounds), 1):
                 started = time.monotonic()
                 if started - begun >= seconds or self._counts[takeovers.CRASHES] >= crashes:
                     break
@@ -177,7 +181,9 @@ class Life:
         self._mode = self._modes[(self._seed + self._clusters) % len(self._modes)]
         self._clusters += 1
         self._say(f"a new cluster: nodes={self._nodes} clients={self._clients} mode={self._mode}")
-        self._world = World(self._nodes, self._mode, self._release, self._report, self._counts, self._clients)
+        self._world = World(
+            self._nodes, self._mode, self._release, self._report, self._counts, self._clients, iroh=self._iroh
+        )
         self._world.start()
         return self._world
 

@@ -1,4 +1,4 @@
-"""The episodes in which a mount outlives its daemon, and the errors that its programs may see meanwhile.
+"""The episodes in which a mount outlives its daemon or tunnel, and the errors that its programs may see.
 
 The programs are those of `residents.py`. docs/dev/design/takeover.md has the promises.
 """
@@ -22,7 +22,7 @@ from tests.mount.life import residents
 from tests.mount.life.files import load
 from tests.mount.life.residents import APPEND, MEMORY, NAME, OWN, PUBLISH, SECRET, WRITE, Failure, Job
 from tests.mount.life.world import ABSENT, PATIENCE_S, World, connect, git, vault
-from tests.mount.mounting import read_pid, wait_for
+from tests.mount.mounting import find_tunnels, read_pid, wait_for
 
 CRASHES: Final = "crashes"
 # After a longer pause a node of a cluster may have lost its session, and with it locks and unlinked files.
@@ -78,6 +78,30 @@ def crash(world: World, rng: random.Random) -> None:
                     with connect(node) as client:
                         vault(client, "update", "sys/unseal", key=world.shares[0])
             world.counts[CRASHES] += 1
+
+
+def tunnel(world: World, rng: random.Random) -> None:
+    """SIGKILL for the tunnels of one, some or all members, under the same programs. No call may fail."""
+    node = rng.choice(world.nodes)
+    with load(world, rng, world.nodes) as stop, _programs(world, rng, node):
+        for _ in range(rng.randint(2, 4)):
+            time.sleep(rng.uniform(0, 1))
+            kill_tunnels(world, rng.sample(world.nodes, rng.randint(1, len(world.nodes))))
+            world.cluster.wait_usable(PATIENCE_S)
+        stop.touch()
+    node.sh("rm files/.usable-*")
+    for host in world.clients:
+        host.wait_connected()
+
+
+def kill_tunnels(world: World, hosts: list[Node]) -> None:
+    """Kills the tunnel of each host, and returns when each has a new one."""
+    world.explain(r"the tunnel has ended with status -9")
+    killed = [(host, find_tunnels(host.pid)) for host in hosts]
+    for _, (pid,) in killed:
+        os.kill(pid, signal.SIGKILL)
+        world.counts["tunnels killed"] += 1
+    assert wait_for(lambda: all(find_tunnels(host.pid) - old for host, old in killed), PATIENCE_S), killed
 
 
 def _kill(pid: int, kills: list[float]) -> None:

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.mount import forking, releases
-from tests.mount.life.run import EPISODES, NEED_CLIENTS, Life
+from tests.mount.life.run import EPISODES, NEED_CLIENTS, NEED_IROH, Life
 from tests.sizes import long_only, sized
 
 SEED = 4
@@ -23,7 +23,7 @@ def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
 @long_only
 @pytest.mark.timeout(900)
 def test_clients_go_through_their_faults_without_a_finding() -> None:
-    chosen = {"burst", "lockfile", "rotation", *NEED_CLIENTS}
+    chosen = {"burst", "lockfile", "rotation", *NEED_CLIENTS} - NEED_IROH
     report = Life(SEED, clients=2, mode="mixed", say=print).run(chosen, rounds=1)
     assert report.episodes.keys() == chosen
     assert report.findings == []

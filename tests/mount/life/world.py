@@ -30,7 +30,7 @@ from tests.mount.clusters import Cluster, Node
 from tests.mount.load import look
 from tests.mount.load_model import Directory, File, Model, Seen
 from tests.mount.mounting import BIN, Mount, wait_for
-from tests.mount.networks import usable_network
+from tests.mount.networks import IrohNetwork, usable_network
 from tests.mount.releases import Release
 from tests.mount.torture import Damaged, identified
 
@@ -67,12 +67,14 @@ class World:
         report: Callable[[str], None],
         counts: Counter[str],
         clients: int = 0,
+        *,
+        iroh: bool = False,
     ) -> None:
         """`report` receives each finding after which the cluster can go on. `counts` receives the takeovers,
         the errors that programs saw in them, and the uses of snapshots.
         """
         self.release, self.report, self.counts = release, report, counts
-        network = usable_network(nodes + clients)
+        network = (IrohNetwork if iroh else usable_network)(nodes + clients)
         self.cluster = Cluster(nodes, network=network, mode=mode, deadline_s=EPISODE_S)
         self.nodes = list(self.cluster)
         self.clients = [ClientHost(nodes + 1 + n, network, deadline_s=EPISODE_S) for n in range(clients)]
