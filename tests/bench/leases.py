@@ -6,75 +6,24 @@ node is unmounted or killed. Needs root, and Debian's vde-switch and vde-wirefil
 """
 
 import argparse
-import shutil
 import statistics
-import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
-from socket import AF_UNIX, socket
+from contextlib import contextmanager, suppress
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.limits import READ_LEASE_MS, TICK_MS
+from tests.bench.wirefilter import Wirefilter, require_wirefilter
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.networks import HostNetwork
 from tools.harness.figures import report
-from tools.harness.fixtures import connect, new_cluster, scratch, socket_of
+from tools.harness.fixtures import connect, new_cluster, socket_of
 
 QUICK = "--seconds 0.3"
 Figures = dict[str, float]
-
-
-class ShapedNetwork(HostNetwork):
-    """The link of each follower passes through a wirefilter, which delays and drops in both directions."""
-
-    def __init__(self) -> None:
-        self._stack = ExitStack()
-        self._directory = scratch()
-        super().__init__(3)
-
-    def add_filter(self, node: int) -> None:
-        near, far, side = f"near{node}", f"far{node}", f"side{node}"
-        steps = [
-            f"tuntap add {near} mode tap",
-            f"tuntap add {far} mode tap",
-            f"link add {side} type bridge",
-            f"link set port{node} master {side}",
-            f"link set {near} master {side} up",
-            f"link set {far} master bridge up",
-            f"link set {side} up",
-        ]
-        self._bridge.run("ip", "-batch", "-", stdin="\n".join(steps))
-        hub, console = self._directory / f"hub{node}", self._directory / f"filter{node}"
-        self._spawn(hub / "ctl", "vde_switch", "--hub", "--tap", near, "--sock", str(hub))
-        self._spawn(console, "wirefilter", "-v", f"{hub}:tap://{far}", "--mgmt", str(console))
-
-    def _spawn(self, ready: Path, *command: str) -> None:
-        process = subprocess.Popen(
-            [*self._bridge.place, *command], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
-        )
-        self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-        assert wait_for(ready.exists, 30), f"{command[0]} did not start"
-
-    def shape(self, node: int, delay_ms: float, loss_percent: float = 0) -> None:
-        with socket(AF_UNIX) as console:
-            console.settimeout(30)
-            console.connect(str(self._directory / f"filter{node}"))
-            for line in (f"delay {delay_ms}\n", f"loss {loss_percent}\n"):
-                console.sendall(line.encode())
-                answer = b""
-                while b"1000 Success" not in answer:
-                    answer += console.recv(4096) or sys.exit("wirefilter has ended")
-
-    def close(self) -> None:
-        self._stack.close()
-        super().close()
 
 
 @contextmanager
@@ -110,17 +59,19 @@ def put_for(leader: Node, seconds: float) -> Figures:
     }
 
 
-def measure(cluster: Cluster, network: ShapedNetwork, seconds: float, delay_ms: float) -> dict[str, Figures]:
+def measure(
+    cluster: Cluster, links: dict[int, Wirefilter], seconds: float, delay_ms: float
+) -> dict[str, Figures]:
     leader = cluster[1]
-    for node in (2, 3):
-        network.shape(node, delay_ms)
+    for link in links.values():
+        link.shape(delay_ms)
     time.sleep(1 + 2 * READ_LEASE_MS / 1000)  # the leases from mounting lapse
     results = {"no reader": put_for(leader, seconds)}
     troubles: dict[str, Callable[[Node], object]] = {
         "healthy": lambda _: None,
-        "10 ms each way": lambda node: network.shape(node.number, 10),
-        "50 ms each way": lambda node: network.shape(node.number, 50),
-        "5 % loss": lambda node: network.shape(node.number, delay_ms, 5),
+        "10 ms each way": lambda node: links[node.number].shape(10),
+        "50 ms each way": lambda node: links[node.number].shape(50),
+        "5 % loss": lambda node: links[node.number].shape(delay_ms, 5),
         "unmounted": lambda node: node.stop(),
         "killed": lambda node: node.kill(),
     }
@@ -135,7 +86,7 @@ def measure(cluster: Cluster, network: ShapedNetwork, seconds: float, delay_ms: 
             timer.start()
             results[name] = put_for(leader, seconds)
             timer.join()
-        network.shape(reader.number, delay_ms)
+        links[reader.number].shape(delay_ms)
     if cluster.leader() is not leader:
         sys.exit("the leader has changed; try again on a quieter machine")
     return results
@@ -147,10 +98,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    if not (shutil.which("vde_switch") and shutil.which("wirefilter")):
-        sys.exit("install vde-switch and vde-wirefilter")
-    network = ShapedNetwork()
+    require_wirefilter()
+    network = HostNetwork(3)
     cluster = new_cluster(3, network)
-    for node in (2, 3):
-        network.add_filter(node)
-    report(arguments, "reader", measure(cluster.start(), network, arguments.seconds, arguments.delay_ms))
+    links = {node: Wirefilter(network, node) for node in (2, 3)}
+    report(arguments, "reader", measure(cluster.start(), links, arguments.seconds, arguments.delay_ms))
