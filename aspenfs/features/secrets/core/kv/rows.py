@@ -200,7 +200,7 @@ class SecretMetadata:
         return min(self.versions, default=0)
 
     def packed(self) -> bytes:
-        return json.dumps(asdict(self), ensure_ascii=False).encode()
+        return json.dumps(self, ensure_ascii=False, default=_shallow).encode()
 
     @classmethod
     def unpacked(cls, packed: bytes) -> Self:
@@ -211,6 +211,11 @@ class SecretMetadata:
             settings=settings,
             versions={int(number): VersionMetadata(**version) for number, version in versions.items()},
         )
+
+
+def _shallow(row: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass. `asdict` would also copy each value, which is slow."""
+    return {name: getattr(row, name) for name in row.__slots__}
 
 
 def value_row(path: str, number: int) -> str:

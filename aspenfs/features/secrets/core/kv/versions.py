@@ -92,8 +92,8 @@ class VersionStore:
             if entry is not None:
                 self._keep(path, entry)
 
-    def _keep(self, path: str, entry: StorageEntry) -> SecretMetadata:
-        known = entry.revision, SecretMetadata.unpacked(entry.value)
+    def _keep(self, path: str, entry: StorageEntry, parsed: SecretMetadata | None = None) -> SecretMetadata:
+        known = entry.revision, parsed or SecretMetadata.unpacked(entry.value)
         return self._known.keep(path, known, 3 * len(entry.value))[1]  # objects are larger than their JSON
 
     def has(self, path: str) -> bool:
@@ -266,7 +266,7 @@ class VersionStore:
         """Commits the metadata as `change` modifies it, with the other rows that `change` returns. Retries on
         conflicts.
 
-        Returns the new metadata; None if the secret is missing and `create` is False.
+        Returns the new metadata, which is cached; None if the secret is missing and `create` is False.
         """
         row = METADATA + check_path(path)
         retry = Retry(f"{path} changes all the time: try again")
@@ -279,13 +279,14 @@ class VersionStore:
             )
             others = change(metadata)
             metadata.updated_ns = now_ns
+            packed = metadata.packed()
             try:
-                await self.storage.commit(
-                    {row: metadata.packed(), **others}, {row: entry.revision if entry is not None else 0}
+                revision = await self.storage.commit(
+                    {row: packed, **others}, {row: entry.revision if entry is not None else 0}
                 )
-                return metadata
             except errors.Conflict:
                 continue
+            return self._keep(path, StorageEntry(packed, revision), metadata)
 
     async def tidy(self, now_ns: int) -> None:
         """Destroys the versions whose `delete_version_after` has elapsed."""
