@@ -8,18 +8,31 @@ import socket
 import struct
 import subprocess
 import sys
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
 
 from aspenfs import errors
 from aspenfs.control.protocol import decode_error
+from aspenfs.features.secrets.core.seal.keyring import Derivation
 from aspenfs.features.secrets.service.keyholder import frames
 from aspenfs.host import installation_guard
 
 log = logging.getLogger(__name__)
 
 ANSWER_S: Final = 30  # for an answer that takes microseconds: then the process is taken for dead
+BATCH_KEYS_MAX: Final = 1_024  # row keys that callers derive together: a few ms of the key process
+
+
+class _Batch:
+    """The row keys of one exchange. `keys` stays empty if the exchange fails or is cancelled."""
+
+    def __init__(self) -> None:
+        self.wanted: list[Derivation] = []
+        self.keys: Sequence[bytes] = ()
+        self.ended = trio.Event()
 
 
 class KeyProcess:
@@ -32,21 +45,54 @@ class KeyProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._stream: trio.SocketStream | None = None
         self._turn = trio.Lock()
+        self._batch: _Batch | None = None  # its first caller waits for `_turn`, and others may join
 
     async def ask(self, method: str, *arguments: Any) -> Any:
         """Calls a `KeyHolder` method in the key process, and returns its result or raises its error.
 
         Raises Sealed if the process has died or does not respond.
         """
+        if method == "derive" and (keys := await self._derive_together(*arguments)):
+            return keys
+        async with self._turn:
+            return await self._call(method, *arguments)
+
+    async def _derive_together(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
+        """Derives row keys in one exchange with those of all other callers that wait for the key process.
+
+        So concurrent writers go on together, and share a sync of the log too. Returns no keys if the call
+        must be made by itself: the batch is full, or has failed for a cause that may be another caller's.
+        """
+        batch = self._batch or _Batch()
+        start = len(batch.wanted)
+        if start + len(wanted) > BATCH_KEYS_MAX:
+            return ()
+        batch.wanted += wanted
+        if batch is self._batch:
+            await batch.ended.wait()
+        else:
+            self._batch = batch
+            try:
+                async with self._turn:
+                    self._batch = None
+                    with suppress(errors.Corrupt):
+                        batch.keys = await self._call("derive", batch.wanted)
+            finally:
+                if self._batch is batch:  # cancelled before its turn
+                    self._batch = None
+                batch.ended.set()
+        return batch.keys[start : start + len(wanted)] if self.term else ()
+
+    async def _call(self, method: str, *arguments: Any) -> Any:
+        """Makes one call. The caller must hold `_turn`."""
         passed = None
         if arguments and isinstance(arguments[0], frames.Descriptor):
             passed, arguments = arguments[0], arguments[1:]
-        async with self._turn:
-            with trio.CancelScope(shield=True):  # half an answer would be taken for the next one
-                with trio.move_on_after(ANSWER_S):
-                    return await self._exchange(frames.packed([method, arguments]), passed)
-                await self.end()
-                raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
+        with trio.CancelScope(shield=True):  # half an answer would be taken for the next one
+            with trio.move_on_after(ANSWER_S):
+                return await self._exchange(frames.packed([method, arguments]), passed)
+            await self.end()
+            raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
 
     async def _start(self) -> None:
         installation_guard.check()

@@ -7,15 +7,17 @@ import select
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.features.secrets.service.keyholder.client import KeyProcess
+from aspenfs.features.secrets.service.keyholder.client import BATCH_KEYS_MAX, KeyProcess
 from aspenfs.host import linux
 
 ROOT = Path(__file__).parents[5]
@@ -154,6 +156,43 @@ def test_a_term_that_the_keyring_lacks_is_reported_as_damage() -> None:
         try:
             with pytest.raises(errors.Corrupt):
                 await keys.ask("derive", [(99, bytes(16))])
+        finally:
+            await keys.end()
+
+    trio.run(main)
+
+
+def test_waiting_callers_share_an_exchange_but_no_key_failure_or_cancellation() -> None:
+    first, second, lacking = [(1, b"a")], [(1, b"b"), (1, b"c")], [(99, b"d")]
+    large = [(1, b"e")] * BATCH_KEYS_MAX
+
+    async def together(keys: Any, *calls: Any, cancels_first: bool = False) -> tuple[list[Any], int]:
+        """Returns the calls' results, and the number of exchanges."""
+        results, scopes = [None] * len(calls), [trio.CancelScope() for _ in calls]
+
+        async def derive(at: int) -> None:
+            with scopes[at], suppress(errors.Corrupt):
+                results[at] = await keys.ask("derive", calls[at])
+
+        with mock.patch.object(keys, "_exchange", wraps=keys._exchange) as exchange:
+            async with trio.open_nursery() as nursery, keys._turn:
+                for at in range(len(calls)):
+                    nursery.start_soon(derive, at)
+                    await trio.testing.wait_all_tasks_blocked()
+                if cancels_first:
+                    scopes[0].cancel()
+        return results, exchange.call_count
+
+    async def main() -> None:
+        keys, _ = await founded()
+        try:
+            with trio.fail_after(30):
+                one, two, many = [await keys.ask("derive", wanted) for wanted in (first, second, large)]
+                assert await together(keys, first, second, first) == ([one, two, one], 1)
+                assert await together(keys, first, large, second) == ([one, many, two], 2)
+                assert (await together(keys, first, lacking, second))[0] == [one, None, two]
+                assert await together(keys, first, second, cancels_first=True) == ([None, two], 1)
+                assert await together(keys, second, first) == ([two, one], 1)
         finally:
             await keys.end()
 
