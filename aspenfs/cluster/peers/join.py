@@ -46,7 +46,10 @@ _ONLY_HERE = (
     "make a new ticket there when it has an address on a network)"
 )
 # These hold for the whole cluster: another address would answer the same.
-_FINAL = (errors.TicketExpired, errors.TicketUsed, errors.TicketUnknown, InvalidArgument, errors.NotSupported)
+_FINAL = (
+    errors.TicketExpired, errors.TicketUsed, errors.TicketUnknown, InvalidArgument, errors.NotSupported,
+    errors.UpgradeNeeded,
+)  # fmt: skip
 
 
 class BootstrapPeer(NamedTuple):

@@ -13,7 +13,7 @@ import os
 import select
 import socket
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final, cast
@@ -29,6 +29,7 @@ _NOBODY: Final = 65534
 _PIECE_BYTES: Final = 256 * KIB  # copied at a time; the next piece is read when this one is written
 _LINGER_S: Final = 1.0  # in which the last bytes of a closed socket may still be delivered
 _RELEASE_S: Final = 3.0  # in which the tunnel of a former daemon gives up the port
+_SILENCE_S: Final = 7  # ends a dialled connection; Iroh sends a keep-alive every 5 s, and would wait 30 s
 _LOOK_S: Final = 0.05
 _ACCEPTED_MAX: Final = 2048  # connections of one listener: a member's clients, peers and strangers
 _RELAYS_MAX: Final = 16  # that one process dials through
@@ -118,6 +119,7 @@ class Tunnel:
             stream = await connection.open_bi()
         with self._holding(connection):
             sock.send(b"\0")
+            self._spawn(_close_when_silent(connection))
             await self._carry(sock, connection, stream)
 
     # --- listening ---
@@ -268,6 +270,16 @@ async def _close_after(accept: Callable[[], Awaitable[object]], connection: iroh
     with suppress(iroh.IrohError):
         await accept()
         connection.close(1, b"one stream only")
+
+
+async def _close_when_silent(connection: iroh.Connection) -> None:
+    """Closes a connection whose peer is gone. Unlike TCP's, a new listener cannot reset the old one's."""
+    counts: deque[int] = deque(maxlen=_SILENCE_S + 1)
+    while connection.close_reason() is None:
+        counts.append(connection.stats().udp_rx_datagrams)
+        if counts.count(counts[-1]) == counts.maxlen:
+            connection.close(0, b"")
+        await asyncio.sleep(1)
 
 
 def _text(host: str, port: int) -> str:

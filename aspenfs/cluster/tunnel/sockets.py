@@ -38,7 +38,10 @@ MISSING: Final = "an iroh: address needs the extra aspenfs[iroh], which this hos
 
 
 def is_installed() -> bool:
-    return importlib.util.find_spec("iroh") is not None
+    try:
+        return importlib.util.find_spec("iroh") is not None
+    except errors.Unavailable:  # the installation has changed, which the tunnel's start reports
+        return True
 
 
 def advice() -> str:

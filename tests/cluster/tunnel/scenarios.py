@@ -115,6 +115,29 @@ async def killed(where, listener, key_file) -> None:
                 return (await addresses.connect(where)).send(b"?")
 
 
+async def idle(where, listener, key_file) -> None:
+    """A connection stays without traffic, and ends long before Iroh's own 30 s when its packets are lost."""
+    near, far = await pair(where, listener)
+    with trio.move_on_after(20):
+        raise AssertionError(await near.receive_some())
+    await far.send_all(b"!")
+    assert await near.receive_some() == b"!"
+    rules = "table inet t {\nchain c { type filter hook input priority 0; policy drop; }\n}\n"
+    await trio.run_process(["nft", "-f", "-"], stdin=rules.encode())
+    with trio.fail_after(14):
+        assert await near.receive_some() == b""
+
+
+async def relay(where, listener, key_file) -> None:
+    """A named relay is dialled, and the direct way works although it does not answer."""
+    (server,) = await trio.open_tcp_listeners(8080, host="127.0.0.1")
+    await listener.aclose()
+    where = where._replace(relay="http://127.0.0.1:8080")
+    (listener,) = await addresses.listen(where, key_file)
+    await server.accept()
+    await pair(where, listener)
+
+
 async def strangers(where, listener, key_file) -> None:
     """Another program's connections: silent ones are bounded, and a second stream ends one."""
 

@@ -13,7 +13,9 @@ from tests.sizes import cases
 pytestmark = pytest.mark.skipif(not namespaces_work(), reason="Iroh runs only in a network namespace")
 
 
-@pytest.mark.parametrize("name", cases("streams", long=["closing", "failures", "killed", "strangers"]))
+@pytest.mark.parametrize(
+    "name", cases("streams", long=["closing", "failures", "killed", "idle", "relay", "strangers"])
+)
 def test_the_tunnel_behaves_like_a_socket(name, tmp_path) -> None:
     inside = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     command = [*inside, sys.executable, "-m", "tests.cluster.tunnel.scenarios", tmp_path, name]
