@@ -148,6 +148,21 @@ def test_a_member_keeps_its_key_through_takeovers_and_moves(three: Cluster) -> N
 
 
 @long_only
+def test_a_running_cluster_changes_to_iroh() -> None:
+    with Cluster(2, network=Hosts(2, tcp=(1, 2))) as cluster:
+        cluster.start().wait_for(lambda: all(node.call("status")["feature_level"] >= 4 for node in cluster))
+        for node in cluster:
+            file = node.state / "peer.json"
+            file.write_text(file.read_text().replace('"10.77', '"iroh:10.77'))
+            node.restart()
+            cluster.wait_usable(WAIT_S)
+        cluster.wait_healthy()
+        assert not cluster[1].run("ss", "-Htn", "state", "established", "state", "listening").stdout
+        assert own_addresses(cluster[2])[0] in cluster[1].aspen("member", "list").decode()
+        print(cluster[1].aspen("status").decode())
+
+
+@long_only
 def test_a_hook_forwards_to_another_cluster_over_iroh() -> None:
     with Cluster(1, network=Hosts(2, tcp=(1, 2))) as sending, closing(Node(2, sending.network)) as receiver:
         allowed = receiver.base / "hooks.toml"

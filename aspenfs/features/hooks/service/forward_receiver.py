@@ -10,6 +10,7 @@ import ssl
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import msgpack
@@ -59,7 +60,10 @@ class ForwardReceiver:
         self._strangers: dict[trio.CancelScope, None] = {}
         self._links: Counter[bytes] = Counter()
         self._tls: tuple[object, ssl.SSLContext] | None = None
-        self._key_file = resources.directory / iroh_key.FORWARD_FILE
+
+    @property
+    def _key_file(self) -> Path:
+        return self._resources.directory / iroh_key.FORWARD_FILE
 
     # --- tickets ---
 
