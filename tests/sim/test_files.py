@@ -43,8 +43,8 @@ def test_runs_accept_recall_revoke_and_lose(nowsync: float) -> None:
 
 
 def test_locks_keep_their_promises_with_and_without_delegations() -> None:
-    result = run(plan(3, 5_000, locks=True))
-    assert not result.failed, f"{result.message}\ntools/stress simulate --locks --seed 3 --steps 5000"
+    result = run(plan(5, 5_000, locks=True))
+    assert not result.failed, f"{result.message}\ntools/stress simulate --locks --seed 5 --steps 5000"
     assert result.figures["locks"] > result.figures["locks_without_commit"] > 0
 
 

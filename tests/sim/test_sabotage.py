@@ -18,7 +18,7 @@ pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
 # The seed at which a search begins, where earlier seeds miss the mistake. A stale number only costs time.
 FIRST_SEED = {
-    "cut-off-holder-grants": 8,
+    "cut-off-holder-grants": 9,
     "delegation-beside-holders": 10,
     "delegation-drops-locks": 3,
     "delegation-never-ends": 3,
