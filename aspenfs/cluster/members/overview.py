@@ -258,7 +258,7 @@ def _problems(
         return [refusal]
     reached = {row["id"] for row in rows if row["state"] in ("here", "connected")}
     found = quorum(configuration, reached)
-    if found.held:
+    if found.held or leader in reached - {own}:  # a leader without a majority steps down
         found = quorum(configuration, reached.union(apart))
     names = [_label(node, rows) for node in found.lost]
     told_names = [

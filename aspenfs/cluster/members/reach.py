@@ -13,7 +13,12 @@ from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.host.problem import ClusterProblem
 
 APART_S: Final = 5  # longer than a report is out of date
-_MEND: Final = "let one of the two be dialled: forward its port and mount it with -o advertise=HOST:PORT"
+_MEND: Final = (
+    'forward a port to one of the two, and name it as "advertise" in its peer.json (for Iroh a UDP port, as '
+    "iroh:HOST:PORT)"
+)
+
+Pair = tuple[int, int]  # of node ids, the lower one first
 
 
 class Reach:
@@ -29,10 +34,10 @@ class Reach:
         ends = ((one, other), (other, one))
         return [self._views[node].missed_s.get(peer, -1) for node, peer in ends if node in self._views]
 
-    def apart(self) -> list[tuple[int, int]]:
+    def apart(self) -> list[Pair]:
         """Returns the pairs of members that both run, and have missed each other for a while."""
         missed = {
-            (min(node, peer), max(node, peer))
+            _pair(node, peer)
             for node, view in self._views.items()
             for peer in view.missed_s.keys() & self._running
         }
@@ -40,7 +45,7 @@ class Reach:
 
     def between(self, one: int, other: int) -> int | None:
         """Returns a member that reaches both of two that are apart."""
-        if (min(one, other), max(one, other)) not in self.apart():
+        if _pair(one, other) not in self.apart():
             return None
         return next((node for node, view in self._views.items() if view.connected >= {one, other}), None)
 
@@ -76,23 +81,28 @@ class Reach:
         )
 
 
-def is_serious(pair: tuple[int, int], voters: Sequence[int], leader: int) -> bool:
-    """Whether it endangers the cluster or stops a member that these two are apart."""
-    return leader in pair or set(pair) <= set(voters)
-
-
 def describe_apart(
-    pair: tuple[int, int], voters: Sequence[int], leader: int, name: Callable[[int], str]
-) -> ClusterProblem:
-    """Returns what it costs that two members are apart, and how to mend it."""
+    pair: Pair, all_pairs: Sequence[Pair], voters: Sequence[int], leader: int, name: Callable[[int], str]
+) -> tuple[ClusterProblem, bool]:
+    """Returns what it costs that two members are apart, and whether that is a problem or only a warning."""
     one, other = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
+    missed = [voter for voter in voters if _pair(voter, other) in all_pairs]
+    advice, is_problem = f"aspen member demote {name(one)}, or {_MEND}", True
     if one == leader:
         cost = f"{name(other)} gets no changes and serves nothing while {name(one)} leads"
         advice = f"aspen leader transfer to a voter that reaches both, or {_MEND}"
     elif other in voters:
         cost = "their votes do not add up, so the cluster survives fewer failures"
         advice = f"aspen member demote one of them, or {_MEND}"
+    elif one in voters and 2 * len(missed) >= len(voters):
+        cost = f"{name(other)} reaches no majority of the voters, so it cannot write files of 16 KiB or more"
     else:
         cost = "files and locks pass between them more slowly, through a third member"
-        advice = f"all else works; to end it, {_MEND}"
-    return ClusterProblem(f"{name(one)} and {name(other)} cannot reach each other: {cost}", advice)
+        advice, is_problem = f"all else works; to end it, {_MEND}", False
+    return ClusterProblem(
+        f"{name(one)} and {name(other)} cannot reach each other: {cost}", advice
+    ), is_problem
+
+
+def _pair(one: int, other: int) -> Pair:
+    return min(one, other), max(one, other)

@@ -14,7 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
-from aspenfs.cluster.members.reach import APART_S, describe_apart, is_serious
+from aspenfs.cluster.members.reach import APART_S, describe_apart
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import TICK_MS
@@ -29,7 +29,7 @@ class ReachStatus(NamedTuple):
     warnings: list[ClusterProblem]
     apart: dict[
         int, bool
-    ]  # the members that run but that this node cannot reach, and whether that is serious
+    ]  # the members that run but that this node cannot reach, and whether that is a problem
     stays_learner: str  # why this node is not promoted, or ""
 
 
@@ -89,19 +89,17 @@ class Roles:
         """Returns the members that are apart, and the learners that are not promoted."""
         voters, leader = self._members.configuration.voters, self._members.leader
         found = ReachStatus([], [], {}, "")
-        for pair in self._reports.reach(self._own).apart():
-            serious = is_serious(pair, voters, leader)
-            (found.problems if serious else found.warnings).append(
-                describe_apart(pair, voters, leader, self._name)
-            )
+        for pair in (pairs := self._reports.reach(self._own).apart()):
+            text, is_problem = describe_apart(pair, pairs, voters, leader, self._name)
+            (found.problems if is_problem else found.warnings).append(text)
             if self._own in pair:
-                found.apart.update(dict.fromkeys(set(pair) - {self._own}, serious))
+                found.apart.update(dict.fromkeys(set(pair) - {self._own}, is_problem))
         obstacles = {node: self._obstacle(node, APART_S) for node in self._candidates()}
         found.warnings.extend(
             ClusterProblem(
                 f"{self._name(node)} stays a learner: {obstacle}",
-                f"it has all data and serves it. It becomes a voter when that changes, or by aspen member "
-                f"promote {self._name(node)}; aspen member demote {self._name(node)} keeps it a learner",
+                f"it has all data and serves it. It becomes a voter when that changes; "
+                f"aspen member demote {self._name(node)} keeps it a learner, and ends this warning",
             )
             for node, obstacle in obstacles.items()
             if obstacle

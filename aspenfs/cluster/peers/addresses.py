@@ -97,7 +97,8 @@ def parse_tcp(text: str, *, listen: bool = False) -> PeerAddress:
     if listen and host == "*":
         return PeerAddress("", number)
     if len(text) > PEER_ADDRESS_BYTES_MAX or not _is_host(host):
-        raise InvalidArgument(f"address {text!r}: neither a host name nor an IP address")
+        forms = "the forms are HOST:PORT and iroh:KEY@HOST:PORT; to listen, also *:PORT and iroh:*:PORT"
+        raise InvalidArgument(f"address {text!r}: neither a host name nor an IP address; {forms}")
     return PeerAddress(host, number)
 
 

@@ -8,7 +8,8 @@ addresses are copied into the member's row when the node starts, and when they c
 
 `found` means that the advertised addresses were detected, not configured. They are then detected again while
 the node runs, so a new address is advertised automatically. A file of release 0.1.0 lacks the field: then the
-host's current addresses are advertised in addition.
+host's current addresses are advertised in addition. `detected` repeats the addresses that were found, so that
+an edit of `advertise` is noticed and takes effect.
 
 Addresses of Iroh need no key in the file: `with_key` adds that of `iroh.key`.
 
@@ -189,9 +190,9 @@ def read(directory: Path) -> PeerSettings | None:
         kinds: dict[str, type] = {"name": str, "listen": str, "advertise": list}
         if wrong := [name for name, kind in kinds.items() if type(fields.get(name)) is not kind]:
             raise ValueError(f'"{wrong[0]}" is missing, or not what it must be')
-        settings = PeerSettings(
-            fields["name"], fields["listen"], tuple(fields["advertise"]), fields.get("found")
-        )
+        is_edited = fields.get("detected", fields["advertise"]) != fields["advertise"]
+        found = False if is_edited else fields.get("found")
+        settings = PeerSettings(fields["name"], fields["listen"], tuple(fields["advertise"]), found)
         check_name(settings.name)
         addresses.parse(settings.listen, listen=True)
         addresses.parse_all(settings.advertise, own=True)
@@ -205,7 +206,8 @@ def read(directory: Path) -> PeerSettings | None:
 
 def write(directory: Path, settings: PeerSettings) -> None:
     """Writes `peer.json` durably."""
-    body = json.dumps({"format": FORMAT, **settings._asdict()})
+    detected = {"detected": settings.advertise} if settings.found else {}
+    body = json.dumps({"format": FORMAT, **settings._asdict(), **detected})
     identity.write_file(directory / FILE_NAME, body.encode() + b"\n")
 
 

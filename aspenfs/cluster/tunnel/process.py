@@ -95,11 +95,11 @@ class Tunnel:
             try:
                 await (self._listen if "secret" in request else self._dial)(sock, **request)
             except TimeoutError:
-                sock.send(b"%cno answer in %d s" % (errno.ETIMEDOUT, PEER_CONNECT_S))
+                sock.send(b"%cno answer in %d s by UDP" % (errno.ETIMEDOUT, PEER_CONNECT_S))
             except OSError as error:
                 sock.send(b"%c%b" % (error.errno or errno.EIO, (error.strerror or str(error)).encode()))
             except iroh.IrohError as error:
-                sock.send(b"%c%b" % (errno.EIO, error.message().partition("\n")[0].encode()))
+                sock.send(b"%c%b" % (errno.EIO, _cause(error.message()).encode()))
 
     # --- dialling ---
 
@@ -227,6 +227,12 @@ class Tunnel:
                     await self._loop.sock_sendall(sock, data)
                 sock.shutdown(socket.SHUT_WR)
             await connection.closed()
+
+
+def _cause(message: str) -> str:
+    if "UnknownIssuer" in message or "not a valid public key" in message:
+        return "that is not the listener's key: compare the address with `aspen member list`"
+    return message.partition("\n")[0]
 
 
 async def _bind(places: Places, relay: str, secret: bytes | None) -> iroh.Endpoint:

@@ -1,6 +1,6 @@
 """Which members are apart, which learner may vote, and who should lead. Nodes 3 and 4 are behind NAT."""
 
-from aspenfs.cluster.members.reach import APART_S, Reach, describe_apart, is_serious
+from aspenfs.cluster.members.reach import APART_S, Reach, describe_apart
 from aspenfs.cluster.peers.network import LinkStates
 
 NAME = "n{}".format
@@ -53,6 +53,8 @@ def test_the_cost_depends_on_the_roles():
         ([1, 2, 3], 1, False, "files and locks pass between them more slowly"),
         ([1, 2, 4], 4, True, "n3 gets no changes and serves nothing while n4 leads"),
         ([1, 3, 4], 1, True, "the cluster survives fewer failures"),
+        ([1, 3], 1, True, "n4 reaches no majority of the voters"),
     ):
-        assert is_serious((3, 4), voters, leader) == serious
-        assert cost in describe_apart((3, 4), voters, leader, NAME).cause
+        problem, is_problem = describe_apart((3, 4), [(3, 4)], voters, leader, NAME)
+        assert cost in problem.cause
+        assert is_problem == serious

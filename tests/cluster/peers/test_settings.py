@@ -138,3 +138,11 @@ def test_own_addresses_of_iroh_get_the_key_of_the_state_directory(tmp_path: Path
     file.write_text("9d61")
     with pytest.raises(errors.Corrupt, match="remove it"):
         peer_settings.with_key(wanted, tmp_path)
+
+
+def test_an_edit_of_the_detected_addresses_takes_effect(tmp_path: Path) -> None:
+    peer_settings.write(tmp_path, peer_settings.decide("db1", "127.0.0.1:7420"))
+    assert peer_settings.read(tmp_path).found
+    path = tmp_path / peer_settings.FILE_NAME
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"advertise": ["192.0.2.9:17420"]}))
+    assert peer_settings.effective(tmp_path, None, ()).advertise == ("192.0.2.9:17420",)
