@@ -163,6 +163,8 @@ def test_every_open_descriptor_reports_a_loss_once(mode: str) -> None:
         await closed.write(0, b"page", mapped=True)
         await (await a.host.mounted.open(b"other")).sync(False)
         syncs = [partial(each.sync, False) for each in (synced, directory)]
+        with pytest.raises(errors.Lost):  # of which the kernel may make a short count
+            await written.write(0, b"x")
         for call in (partial(written.write, 0, b"x"), closed.flush, *syncs):
             with pytest.raises(errors.Lost):
                 await call()

@@ -173,7 +173,7 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     }
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
-        "written": f"{once} ok ok",
+        "written": f"{once} {once} ok",
         "synced": f"{once} ok",
         "closed": once,
         "unlinked": unlinked if has_session else "ESTALE ESTALE",
@@ -289,7 +289,8 @@ def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -
         assert caller("put(f, b'two')", "get(g)") == "ok two"
         scene.cluster.mend()
         scene.order[1].kill()
-    assert caller("fsync(g)", "fsync(f)", "fsync(g)") == "EIO EIO ok"
+    assert caller("fsync(g)", "fsync(g)") == "EIO ok"
+    assert caller("put(f)", "fsync(f)", "fsync(f)") == "EIO EIO ok"  # a write may only have been cut short
 
 
 @long_only

@@ -4,6 +4,8 @@ import errno
 import fcntl
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +18,10 @@ SMALL_LOG = True
 
 def is_locked(node: Node, name: str) -> bool:
     return node.sh(f"flock -n files/{name} true || echo locked") == "locked\n"
+
+
+def bytes_read(node: Node) -> int:
+    return int(Path(f"/proc/{node.pid}/io").read_text().split()[1])
 
 
 @pytest.mark.parametrize("replace", [Node.restart, Node.crash])
@@ -88,6 +94,27 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
         )
         node.restart()
         os.fsync(lost.fileno())  # each loss is reported once
+
+
+@long_only
+def test_a_loss_that_only_shortens_a_write_is_reported_by_the_next_call(cluster: Cluster) -> None:
+    node = next(each for each in cluster if each is not cluster.wait_leader())
+    path, data = node.mountpoint / "files/long", os.urandom(1 << 20) * 256
+    for _ in range(5):  # on a busy machine the commit may come before the kill
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        before = bytes_read(node)
+        with ThreadPoolExecutor() as pool:
+            count = pool.submit(os.write, file, data)
+            assert wait_for(lambda: bytes_read(node) > before + (8 << 20), 30)  # noqa: B023
+            node.crash()
+        try:
+            if count.exception() is None and count.result() < len(data):
+                with pytest.raises(OSError, match="Input/output error"):
+                    os.fsync(file)
+                return
+        finally:
+            os.close(file)
+    pytest.fail("no write was cut short")
 
 
 @long_only

@@ -210,7 +210,7 @@ class RemoteFile(OpenFile):
     """A file that is open at a member under the handle `number`.
 
     `changed_by`, `accepted_by` and `synced_by` are the orders of its last change that was sent, that was
-    answered, and that a flush has followed. `late_error` is reported once; after `end` every call fails.
+    answered, and that a flush has followed. `late_error` waits to be reported; after `end` every call fails.
     """
 
     def __init__(
@@ -225,7 +225,7 @@ class RemoteFile(OpenFile):
         self.unanswered: dict[int, str] = {}  # the names of its changes that are on their way, by order
         self.late_error: errors.AspenError | None = None
         self.end: errors.AspenError | None = None
-        self._has_lost_lock = self._is_recorded_changed = False
+        self._has_lost_lock = self._is_recorded_changed = self._has_failed_write = False
         self._writes_behind = inode.table.tree == FILES and not flags & os.O_DSYNC
 
     # --- takeover ---
@@ -284,10 +284,13 @@ class RemoteFile(OpenFile):
         self.late_error, self._writes_behind = self.late_error or error, False
         self._record()
 
-    def _raise_late_error(self) -> None:
+    def _raise_late_error(self, *, in_write: bool = False) -> None:
+        """The first write that fails leaves the error for the next call too, as on a member."""
         if (error := self.late_error) is not None:
-            self.late_error = None
-            self._record()
+            self._has_failed_write = in_write and not self._has_failed_write
+            if not self._has_failed_write:
+                self.late_error = None
+                self._record()
             raise error
 
     def reopened(self, call: RemoteCall) -> None:
@@ -368,7 +371,7 @@ class RemoteFile(OpenFile):
         await self._start(call).wait()
         if call.error is not None:
             if call.error.errno == errno.EIO:  # one error reports both
-                self._raise_late_error()
+                self._raise_late_error(in_write=call.name == "write")
             raise self._reported(call.error)
         return call.result
 
@@ -392,7 +395,7 @@ class RemoteFile(OpenFile):
                 else first + await self.write(offset + first, data[first:], mapped)
             )
         if not mapped:  # an error would drop the page, and reach no program
-            self._raise_late_error()
+            self._raise_late_error(in_write=True)
         appends = self.appends and not mapped
         is_behind = self._writes_behind and not mapped and self._link.is_responsive and self.end is None
         is_behind = is_behind and offset + len(data) <= FILE_BYTES_MAX

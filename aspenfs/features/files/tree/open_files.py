@@ -244,7 +244,7 @@ class OpenInode(ErrorReportingFile):
         if files.locks.lost:
             self.check_locks()
         if not mapped:  # an error would drop the page, and reach no program
-            self.raise_late_error()
+            self.raise_late_error_in_write()
         if unprivileged is None:
             unprivileged = self.unprivileged
         objects = files.volume.chunks.replicas.objects

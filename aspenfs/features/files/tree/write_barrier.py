@@ -240,9 +240,18 @@ class WriteBarrier:
         if self._unreported and (row := self._store.get(layout.dirent_key(parent, name))):
             self.before_link(layout.DIRENT.unpack(row.value)[0])
 
-    def take_error(self, ino: int, since: int, *, syncs: bool) -> errors.AspenError | None:
+    def find_error(self, ino: int, since: int) -> errors.AspenError | None:
         """Returns the delayed error that a descriptor must report, or None. `since` is the `error_count` at
         the descriptor's last check or its opening.
+        """
+        for key in (0, ino):
+            number, error = self._errors.get(key, (0, None))
+            if error is not None and number > since:
+                return error.with_traceback(None)
+        return None
+
+    def take_error(self, ino: int, since: int, *, syncs: bool) -> errors.AspenError | None:
+        """Returns the error of `find_error`, which then counts as reported.
 
         With `syncs` it also returns an earlier unreported loss on the inode, because programs open a
         directory after a rename in order to sync it.
@@ -250,12 +259,9 @@ class WriteBarrier:
         self._is_record_old |= ino in self._unreported
         if syncs and ino in self._unreported:
             return self._unreported.pop(ino).with_traceback(None)
-        for key in (0, ino):
-            number, error = self._errors.get(key, (0, None))
-            if error is not None and number > since:
-                self._unreported.pop(ino, None)
-                return error.with_traceback(None)
-        return None
+        if error := self.find_error(ino, since):
+            self._unreported.pop(ino, None)
+        return error
 
     def forget(self, ino: int) -> None:
         """Drops the write statistics and stored error of an inode that is no longer open."""
@@ -265,14 +271,15 @@ class WriteBarrier:
 
 
 class ErrorReportingFile(OpenFile):
-    """An open file or directory that reports, once each, the errors of changes that failed after their call
-    had returned.
+    """An open file or directory that reports the errors of changes that failed after their call had
+    returned.
     """
 
-    __slots__ = ("errors_seen", "gate", "ino")
+    __slots__ = ("_has_failed_write", "errors_seen", "gate", "ino")
 
     def __init__(self, gate: WriteBarrier, ino: int) -> None:
         self.gate, self.ino, self.errors_seen = gate, ino, gate.error_count
+        self._has_failed_write = False
 
     def describe(self) -> Any:
         return self.errors_seen
@@ -280,10 +287,21 @@ class ErrorReportingFile(OpenFile):
     def raise_late_error(self, *, syncs: bool = False) -> None:
         gate, since = self.gate, self.errors_seen
         if syncs or since != gate.error_count:
-            self.errors_seen = gate.error_count
+            self.errors_seen, self._has_failed_write = gate.error_count, False
             if error := gate.take_error(self.ino, since, syncs=syncs):
                 gate.reporters.append(self)
                 raise error
+
+    def raise_late_error_in_write(self) -> None:
+        """The first write that fails leaves the error for the next call too. The kernel may have split a
+        write(2), and then returns a short count in place of the error.
+        """
+        if self.errors_seen == self.gate.error_count:
+            return
+        if not self._has_failed_write and (error := self.gate.find_error(self.ino, self.errors_seen)):
+            self._has_failed_write = True
+            raise error
+        self.raise_late_error()
 
     async def sync(self, data_only: bool) -> None:
         try:
