@@ -59,9 +59,8 @@ class Reach:
             # The voter's view decides, because one that lags refuses a member that it does not know yet.
             missed_s = next(iter(self._missed_s(voter, node)), -1)
             is_missed = missed_s >= for_s and (is_hidden or voter in self._running)
-            if is_missed or (
-                is_hidden and voter not in self._views
-            ):  # 0.2.0 reports no links, and only dials
+            # 0.2.0 reports no links, and only dials.
+            if is_missed or (is_hidden and voter not in self._views):
                 return f"it has no connection with the voter {name(voter)}"
         if is_hidden and len(voters) % 2:
             # The next member may be hidden too, and then the number stays even.

@@ -27,9 +27,7 @@ class ReachStatus(NamedTuple):
 
     problems: list[ClusterProblem]
     warnings: list[ClusterProblem]
-    apart: dict[
-        int, bool
-    ]  # the members that run but that this node cannot reach, and whether that is a problem
+    apart: dict[int, bool]  # the running members that this node cannot reach; True if that is a problem
     stays_learner: str  # why this node is not promoted, or ""
 
 
