@@ -12,6 +12,7 @@ all changes; other nodes forward them to it (`member.change`).
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
@@ -67,6 +68,7 @@ def pack(member: Member) -> bytes:
     return packed
 
 
+@lru_cache(256)  # each request for a secret through the mount asks for this node's name
 def unpack(value: bytes) -> Member:
     """Decodes a member's row, ignoring fields that a later release has added."""
     row = msgpack.unpackb(value)
