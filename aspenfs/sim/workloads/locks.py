@@ -16,6 +16,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.cluster.raft.types import Entry
 from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.locks import rows as lock_rows
 from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.kv.types import Event
 from aspenfs.sim.cluster import SimCluster
@@ -23,7 +24,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.file_nodes import SimFilesMount
 from aspenfs.sim.workloads.files import FAILURES, FileWorkload, RootCaller
-from aspenfs.vfs.lock_table import END_MAX, Lock, conflict, is_request
+from aspenfs.vfs.lock_table import END_MAX, Lock, conflict
 
 _FILES: Final = 3  # the first is locked with flock(2), the others with fcntl(2)
 _RANGES: Final = ((0, END_MAX), (0, 9), (10, END_MAX))  # of the last file; byte 0 protects its number
@@ -260,13 +261,17 @@ class LockProgram:
         workload.cluster.trace(f"node {host.node} has inode {ino}: {wanted}")
         workload.figures["locks"] += 1
         workload.check_grant(claim, had_ended)
-        if waits and any(is_request(one, two) for one in self._waiting(ino, wanted) for two in earlier):
-            raise Violation("locks-order", f"node {host.node} gets inode {ino} before {earlier}")
+        if waits and (passed := earlier & self._waiting(ino, wanted)):
+            raise Violation("locks-order", f"node {host.node} gets inode {ino} before {sorted(passed)}")
         return claim
 
-    def _waiting(self, ino: int, wanted: Lock) -> list[Lock]:
-        locks = (lock for each, lock in self._tree.locks.all() if each == ino)
-        return [lock for lock in locks if lock.ticket and conflict(lock, wanted)]
+    def _waiting(self, ino: int, wanted: Lock) -> set[tuple[Lock, int]]:
+        """Returns the conflicting requests that wait, each with its node's session. A request loses its place
+        with that session, and may then queue again with the same ticket.
+        """
+        rows = lock_rows.read(self._tree.volume, ino)
+        waiting = (lock for lock in rows.table if lock.ticket and conflict(lock, wanted))
+        return {(lock, rows.sessions[lock.host]) for lock in waiting}
 
     async def _count(self, claim: Claim) -> int:
         """Reads the file's number without a barrier, and raises it under an exclusive lock. Returns the
