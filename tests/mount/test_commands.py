@@ -103,7 +103,8 @@ def test_versions_are_deleted_brought_back_and_destroyed(aspen: Aspen) -> None:
 
 
 def test_fields_come_as_json_or_from_a_hidden_prompt(aspen: Aspen) -> None:
-    aspen("secrets put secret/fields -", stdin='\ufeff{"ports": [1, 2]}')
+    aspen("secrets put secret/fields -", stdin='\ufeff{"ports": [1, 2], "prompt": "\\u001b[1m$"}')
+    assert aspen("secrets get secret/fields --field prompt") == "\x1b[1m$\n"
     assert aspen("secrets get secret/fields --field ports") == "[1, 2]\n"
     assert "hunter2" not in aspen("secrets put secret/fields password", stdin="hunter2\n")
     assert aspen("secrets get secret/fields") == "password  hunter2\n"

@@ -33,7 +33,7 @@ def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
     if asking.as_json:
         print_json(found["policy"])
     else:
-        click.echo(found["text"], nl=False)
+        click.echo(found["text"], nl=False, color=True)
 
 
 @click.command(

@@ -224,7 +224,7 @@ def policy_ls(settings: GlobalOptions, as_json: bool) -> None:
 @click.pass_obj
 def policy_show(settings: GlobalOptions, name: str) -> None:
     """Print a policy, as it was written."""
-    click.echo(ask(settings, "read", f"sys/policies/acl/{name}")["data"]["policy"], nl=False)
+    click.echo(ask(settings, "read", f"sys/policies/acl/{name}")["data"]["policy"], nl=False, color=True)
 
 
 @policy.command("put")

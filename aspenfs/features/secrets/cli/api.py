@@ -74,7 +74,8 @@ def show(response: Mapping[str, Any], field: str | None, as_json: bool) -> None:
         if field not in data:
             raise Failure(f"there is no field {field!r}; there are {', '.join(data) or 'none'}")
         value = data[field]
-        click.echo(value if isinstance(value, str) else json.dumps(value))
+        # Without `color`, click would remove escape sequences from what goes into a pipe.
+        click.echo(value if isinstance(value, str) else json.dumps(value), color=True)
     elif as_json:
         print_json(data)
     else:
@@ -83,7 +84,7 @@ def show(response: Mapping[str, Any], field: str | None, as_json: bool) -> None:
             click.echo(f"{name:<{width}}  {value if isinstance(value, str) else json.dumps(value)}")
 
 
-_field = click.option("--field", metavar="NAME", help="Print this field alone, as it is.")
+_field = click.option("--field", metavar="NAME", help="Print this field alone, and a newline.")
 
 
 @click.command("read")

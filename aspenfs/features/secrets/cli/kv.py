@@ -55,7 +55,7 @@ _versions = click.option(
 @click.command("get")
 @click.argument("path", type=SecretPath())
 @click.option("--version", type=int, default=0, help="Default: the newest.")
-@click.option("--field", metavar="NAME", help="Print this field alone, as it is.")
+@click.option("--field", metavar="NAME", help="Print this field alone, and a newline.")
 @json_option
 @click.pass_obj
 def get(settings: GlobalOptions, path: str, version: int, field: str | None, as_json: bool) -> None:
