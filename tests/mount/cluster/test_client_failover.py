@@ -208,11 +208,10 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
 
     for tree, caller in callers.items():
         check_files(scene, caller, tree, column)
-    is_kept = column in (OWN_RESTART, OWN_CRASH)
-    assert reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)") == (
-        "old 00000000 1 ok" if is_kept else "old EIO EIO EIO"
-    )
-    assert host.sh(f"cat {secrets}/draft") == ("new" if is_kept else "old")
+    kept = {OWN_RESTART: "old 00000000 1 ok", OWN_CRASH: "old 00000000 EIO EIO"}
+    found = reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)")
+    assert found == kept.get(column, "old EIO EIO EIO")
+    assert host.sh(f"cat {secrets}/draft") == ("new" if column == OWN_RESTART else "old")
     assert interrupted.interrupt() == "EINTR"
     assert not patient.has_result()
     holder.prepare("flock(f, LOCK_UN)")

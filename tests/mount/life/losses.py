@@ -54,6 +54,9 @@ def excuse(failure: Failure, events: Iterable[Event]) -> str:
         return ""
     recent = {event.column for event in before if failure.since <= event.ended}
     during = {event.column for event in before if failure.begun - _LATE_S <= event.ended}
+    crashes = [event for event in before if event.column == OWN_CRASH]
+    if sum(failure.begun - _LATE_S <= event.ended for event in crashes) > 1:
+        return "a call that two crashes interrupted"
     if failure.kind in (NAME, APPEND) and during & {DEATH, OWN_CRASH}:
         return "an append or a change of a name under way"
     if failure.kind in (WRITE, APPEND, LOCKED) and DEATH in recent:

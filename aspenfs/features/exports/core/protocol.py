@@ -215,6 +215,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "flush": _fields(_HANDLE),
     "fsync": _fields(_HANDLE, _is_flag),
     "release": _fields(_HANDLE),
+    "discard": _fields(_HANDLE),
     "lock": _fields(_HANDLE, _LOCK),
     "wait_for_lock": _fields(_HANDLE, _LOCK),
     "unlock": _fields(_HANDLE, _LOCK),
@@ -225,7 +226,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "detach": _fields(),
 }
 # A client does not wait for these. So the member begins no later call before they have ended.
-ORDERED: Final = frozenset({"write_behind", "reopen", "release", "forget", "detach"})
+ORDERED: Final = frozenset({"write_behind", "reopen", "release", "discard", "forget", "detach"})
 LOCK_WAIT: Final = "wait_for_lock"
 
 

@@ -644,6 +644,10 @@ class ClientCall:
     async def release(self, handle: int) -> None:
         await self._session.release(handle, stores=True)
 
+    async def discard(self, handle: int) -> None:
+        """Releases a file that no program has closed, so a secret that is open for writing is not stored."""
+        await self._session.release(handle, stores=False)
+
     # --- locks ---
 
     def _lock(self, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:

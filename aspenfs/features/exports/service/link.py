@@ -53,7 +53,7 @@ class Listener(Protocol):
 
     def accept(self, call: RemoteCall, entries: Sequence[Any]) -> None: ...
     def notice(self, kind: int, number: int = 0, value: Any = None, *later: Any) -> None: ...
-    def connected(self, export: Export, kept: Collection[int], opening: Collection[int]) -> None: ...
+    def connected(self, export: Export, kept: Collection[int], queued: Collection[int]) -> None: ...
     def synced(self, numbers: Collection[int]) -> None: ...
     def drop_caches(self) -> None: ...
 
@@ -436,10 +436,10 @@ class MemberLink:
         self._learn(attached.addresses, attached.authorities)
         with contextlib.suppress(OSError):
             connection.stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-        opens = {"open": 1, "create": 2}  # where their handle is among the arguments
-        opening = {one.call.arguments[opens[one.call.name]] for one in self._queue if one.call.name in opens}
+        at = {"open": 1, "create": 2, "release": 0}  # where their handle is among the arguments
+        queued = {one.call.arguments[at[one.call.name]] for one in self._queue if one.call.name in at}
         waiting, self._queue = self._queue, deque()
-        listener.connected(Export.from_fields(attached.export), set(attached.handles), opening)
+        listener.connected(Export.from_fields(attached.export), set(attached.handles), queued)
         for pending in waiting:
             try:
                 if pending.call.check is not None:

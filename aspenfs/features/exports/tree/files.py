@@ -91,9 +91,9 @@ class RemoteFiles:
             elif file.is_unsynced:
                 file.lose_changes()
 
-    def resume(self, kept: Collection[int], opening: Collection[int]) -> None:
+    def resume(self, kept: Collection[int], queued: Collection[int]) -> None:
         """Opens all files at a new connection's member, which still has the handles `kept`. The calls that
-        open the handles `opening` will be repeated.
+        open or release the handles `queued` will be repeated.
         """
         for file in reversed(self.by_number.values()):
             if file.number not in kept:
@@ -104,8 +104,9 @@ class RemoteFiles:
                 arguments = file.inode, file.number, file.flags
                 self.link.start(RemoteCall("reopen", arguments, done=file.reopened), is_first=True)
         for number in kept:
-            if number not in self.by_number and number not in opening:
-                self.link.start(RemoteCall("release", (number,)), is_first=True)
+            is_open = number in self.by_number and self.by_number[number].end is None
+            if not (is_open or number in queued):
+                self.link.start(RemoteCall("discard", (number,)), is_first=True)
 
     def _lose_locks(self, file: "RemoteFile") -> None:
         key = file.key
@@ -256,6 +257,9 @@ class RemoteFile(OpenFile):
             file._writes_behind = False
             if not has_loss:
                 files.note_loss("files", inode)
+        if after_crash and inode.table.tree == SECRETS and flags & os.O_ACCMODE:
+            # One of its writes may have failed, and then close(2) must not store the rest.
+            file.end = errors.Lost("this secret was being written when the previous daemon ended")
         files.add(file)
         return file
 

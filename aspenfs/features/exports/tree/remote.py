@@ -173,7 +173,7 @@ class RemoteExport:
             self.files.data_changed(inode)
         self.filesystem.invalidate_all()
 
-    def connected(self, export: Export, kept: Collection[int], opening: Collection[int]) -> None:
+    def connected(self, export: Export, kept: Collection[int], queued: Collection[int]) -> None:
         """Starts anew with a member that has told this connection nothing yet."""
         is_changed, self.export = export != self.export, export
         for _, table in self.tables.values():
@@ -183,7 +183,7 @@ class RemoteExport:
         self.listings.clear()
         self.drop_caches()
         self.filesystem.paths.all_changed()
-        self.files.resume(kept, opening)
+        self.files.resume(kept, queued)
 
     def synced(self, numbers: Collection[int]) -> None:
         self.files.synced(numbers)

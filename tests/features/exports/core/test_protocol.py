@@ -21,7 +21,7 @@ CALLS = {
     **dict.fromkeys(("getxattr", "removexattr"), (INODE, b"user.a")),
     **dict.fromkeys(("write", "write_behind"), (1, 0, b"data", False)),
     **dict.fromkeys(("lock", "wait_for_lock", "unlock", "test_lock"), (1, LOCK)),
-    **dict.fromkeys(("flush", "release"), (1,)),
+    **dict.fromkeys(("flush", "release", "discard"), (1,)),
     **dict.fromkeys(("read", "seek"), (1, 0, 3)),
     **dict.fromkeys(("sync", "detach"), ()),
     "lookup_all": (INODE, (NAME, NAME)),
