@@ -110,7 +110,7 @@ def failover(world: World, rng: random.Random) -> None:
         time.sleep(rng.uniform(0, 5))
         world.cluster.revive()
         member.sh("sync files", check=False)  # it reports once what the client has reported already
-        world.recover()
+        world.recover(lag_max=100)  # the programs go on writing
 
 
 def _member(world: World, host: ClientHost) -> Node:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from tests.mount.clients import ClientHost
 from tests.mount.clusters import WAIT_S
-from tests.mount.life.residents import APPEND, LOCKED, MEMORY, NAME, WRITE, Failure
+from tests.mount.life.residents import APPEND, LATE_APPEND, LOCKED, MEMORY, NAME, WRITE, Failure
 from tests.mount.mounting import wait_for
 
 # The columns of the table.
@@ -77,6 +77,8 @@ def judged(told: Iterable[Any], events: list[Event]) -> Iterator[tuple[str, str]
             failure = Failure(*rest)
             text = f"{failure.program}: {failure.call} gives {errno.errorcode[failure.errno]}"
             yield text, excuse(failure, events)
+        elif rest.endswith(LATE_APPEND):
+            yield rest, LATE_APPEND if any(event.column in (DEATH, OWN_CRASH) for event in events) else ""
         else:  # these programs make no write that would tell them
             is_lock = (
                 rest.startswith(("holder", "first contender", "second contender")) and "ended" not in rest

@@ -34,6 +34,7 @@ SECRET, PUBLISH, MEMORY, LOCKED = "secret", "publish", "memory", "locked"
 BLOCK_BYTES: Final = 4096
 BLOCKS: Final = 32
 OWN: Final = "resident"  # the name of the topic, the repository and the secrets' directory
+LATE_APPEND: Final = "an append that had failed has happened later"
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _FLOCK: Final = struct.Struct("hhqqi4x")  # struct flock
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -173,6 +174,7 @@ class Appender(Program):
         super().__init__(job, name, tree)
         self.writer = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         self.reader = os.open("log", os.O_RDONLY)
+        self._unsure, self._absent = set[bytes](), set[bytes]()  # the lines of appends that have failed
 
     def change(self, state: list[bytes]) -> Iterator[list[bytes]]:
         if len(state) > 200:
@@ -180,13 +182,19 @@ class Appender(Program):
             self.call(WRITE, os.ftruncate, self.writer, 0)
         for _ in range(self.rng.randint(1, 12)):
             yield (state := [b"%08x" % self.rng.getrandbits(32), *state])
+            self._unsure = {state[0]}
             self.call(APPEND, os.write, self.writer, state[0] + b"\n")
+            self._unsure = set()
 
     def sync(self) -> None:
         self.call(WRITE, os.fsync, self.writer)
 
     def look(self) -> list[bytes]:
-        return self.fetch(self.reader).splitlines()[::-1]
+        lines = self.fetch(self.reader).splitlines()[::-1]
+        self._absent, self._unsure = self._absent | self._unsure.difference(lines), set()
+        if self._absent.intersection(lines):
+            self.wrong(LATE_APPEND)
+        return [line for line in lines if line not in self._absent]
 
 
 class Rewriter(Program):

@@ -159,14 +159,14 @@ class World:
         for node in self.hosts:
             node.catch_up()
 
-    def recover(self) -> None:
+    def recover(self, *, lag_max: int = 0) -> None:
         """After an injected fault: starts what is down, mends the network, unseals, waits for health."""
         self.cluster.revive()
         self.cluster.wait_leader(PATIENCE_S)
         for node in self.nodes:
             self.unseal(node)
         self.cluster.acknowledge_losses()
-        self.cluster.wait_healthy(PATIENCE_S)
+        self.cluster.wait_healthy(PATIENCE_S, lag_max=lag_max)
         for host in self.clients:
             host.wait_connected()
 
