@@ -278,6 +278,27 @@ def test_a_read_that_waits_for_a_successor_shows_all_that_the_last_holder_of_the
 
 
 @long_only
+def test_a_secret_that_is_released_before_a_crashed_client_reconnects_is_not_stored(scene: Scene) -> None:
+    path = f"secrets/secret/{scene.name}"
+    scene.host.sh(f"printf old > {path}")
+    caller = scene.caller(scene.host).prepare(
+        "from subprocess import PIPE, Popen",
+        f"f = open({path!r}, O_WRONLY | O_TRUNC)",
+        "child = Popen('read x; printf ne; echo >&2; read x', shell=True, stdin=PIPE, stdout=f, stderr=PIPE)",
+        "close(f)",  # from now on only the release can store it
+        "write(child.stdin.fileno(), b'\\n'), len(child.stderr.readline())",
+    )
+    with losses.reconnecting(scene.host):
+        for node in scene.cluster:
+            scene.cluster.part(node, scene.host)
+        scene.host.crash()
+        caller.prepare("child.kill(), child.wait()")
+        scene.cluster.mend()
+    assert scene.host.member() == scene.member.number
+    assert scene.host.sh(f"cat {path}") == "old"
+
+
+@long_only
 def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = open('a', O_RDWR)")
     scene.pause()

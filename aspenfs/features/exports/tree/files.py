@@ -469,4 +469,4 @@ class RemoteFile(OpenFile):
 
     async def release(self) -> None:
         self._files.remove(self)
-        self._link.start(RemoteCall("release", (self.number,)))
+        self._link.start(RemoteCall("release" if self.end is None else "discard", (self.number,)))
