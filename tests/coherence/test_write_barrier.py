@@ -151,7 +151,7 @@ def test_a_lookup_covers_the_inode_that_its_barrier_brings() -> None:
 
 
 @pytest.mark.parametrize("mode", ["wsync", "nowsync"])
-def test_every_open_descriptor_reports_a_loss_once(mode: str) -> None:
+def test_every_open_descriptor_reports_a_loss_and_then_goes_on(mode: str) -> None:
     async def test(a: Mount, b: Mount, ino: int) -> None:
         await a.host.mounted.create(b"other")
         await a.tree.sync()

@@ -156,7 +156,7 @@ def open_files(caller: Caller) -> Caller:
 
 def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     is_unsynced = column == DEATH or (column, tree) == (OWN_CRASH, "files")
-    once, has_session = "EIO" if is_unsynced else "ok", column not in ENDS_SESSION
+    loss, has_session = "EIO" if is_unsynced else "ok", column not in ENDS_SESSION
     unlinked = "EIO EIO" if (column, tree) == (RESTART, "kv") else "old ok"  # as on a member
     found = {
         name: caller(f"get({name})", f"put({name})", f"fsync({name})") for name in ("clean", "moved", "taken")
@@ -173,9 +173,9 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     }
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
-        "written": f"{once} {once} ok",
-        "synced": f"{once} ok",
-        "closed": once,
+        "written": f"{loss} {loss} ok",
+        "synced": f"{loss} ok",
+        "closed": loss,
         "unlinked": unlinked if has_session else "ESTALE ESTALE",
         **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_session else "EIO EIO EIO"),
     }, tree
