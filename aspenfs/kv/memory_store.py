@@ -40,7 +40,7 @@ class MemoryStore:
     """
 
     node_id = 1
-    alone = True
+    alone = is_only_member = True
 
     def __init__(
         self,

@@ -27,10 +27,17 @@ class Store(Protocol):
 
     @property
     def alone(self) -> bool:
-        """Whether this node is the only member. If so, `txn` accepts a transaction without suspending.
+        """Whether this node is the only member, and has no proposal in flight. If so, `txn` accepts a
+        transaction without suspending.
 
         Otherwise `txn` returns once the transaction is committed and applied locally, and others may come
         first.
+        """
+
+    @property
+    def is_only_member(self) -> bool:
+        """Whether the cluster has no other member. `alone` follows later, so ask this before a step that only
+        a cluster of several nodes may take.
         """
 
     @property

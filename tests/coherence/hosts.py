@@ -140,6 +140,10 @@ class HostStore:
         return self.hosts.alone
 
     @property
+    def is_only_member(self) -> bool:
+        return self.hosts.alone or self.hosts.is_left_alone
+
+    @property
     def leaderless(self) -> bool:
         return self.cut
 
@@ -402,6 +406,7 @@ class Hosts:
         self.chunk_store = MemoryChunks()  # replicated beside the log: every host has every chunk
         self.log: list[Entry] = []
         self.alone = self.outdated = False
+        self.is_left_alone = False  # there is one member, and its proposals are still in flight
         self.changed = trio.Event()
         self.hosts: list[Host] = []
         self.nursery: trio.Nursery

@@ -275,6 +275,16 @@ def test_below_the_level_each_host_has_its_own_locks() -> None:
     run(main)
 
 
+def test_a_lock_does_not_raise_the_level_of_a_host_that_was_just_left_alone() -> None:
+    async def main(hosts: Hosts) -> None:
+        hosts.is_left_alone = True
+        a = await hosts.host(1)
+        assert await tries(a, (await a.mounted.create(b"f", b"")).ino, lock(1))
+        assert a.store.level < SHARED_LOCKS
+
+    run(main)
+
+
 def test_locks_of_a_host_that_was_alone_are_there_before_others_get_any() -> None:
     async def main(hosts: Hosts) -> None:
         hosts.alone = True

@@ -99,7 +99,7 @@ class MemberManager:
 
     def is_founder(self, node: int) -> bool:
         """Whether `node` is this node and the only member. Such a node has no row until it gets a network."""
-        return node == self._store.node_id and self.configuration.members == {node}
+        return node == self._store.node_id and self._store.is_only_member
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for event in events:

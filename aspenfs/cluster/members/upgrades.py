@@ -69,7 +69,7 @@ class LevelUpgrader:
         """Checks every second whether the level can be raised, until cancelled."""
         while True:
             await trio.sleep(_LOOK_S)
-            if self._store.level < levels.KNOWN and not self._store.alone:
+            if self._store.level < levels.KNOWN and not self._store.is_only_member:
                 try:
                     await self._update_levels()
                 except errors.AspenError as error:
@@ -80,6 +80,7 @@ class LevelUpgrader:
         if row is not None and row.state != "removed" and row.level != levels.KNOWN:
             # A leader of release 0.1.0 writes the row of whom it promotes, without the level.
             await self._members.note_level(levels.KNOWN)
+            return  # the other members may have been removed meanwhile
         consensus = self._store.consensus
         if consensus.leading and consensus.raise_level(self._known()):
             consensus.wake()

@@ -12,7 +12,7 @@ documents the port.
 
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -262,6 +262,10 @@ class NodeStore:
         return self._replica.alone and not self.ahead.lease  # maintenance ends the epoch of a node left alone
 
     @property
+    def is_only_member(self) -> bool:
+        return self.consensus.configuration.members == {self.node_id}
+
+    @property
     def revision(self) -> int:
         return self.engine.revision
 
@@ -287,8 +291,12 @@ class NodeStore:
             return
         await self.barrier()  # the members' rows record their levels
         with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
-            while self.level < level:  # the leader raises it by itself
-                if outdated := [name for check in self.level_checks for name in check(level)]:
+            while self.level < level:  # the leader of several nodes raises it by itself
+                if self.is_only_member:
+                    with suppress(errors.NotLeader, errors.Busy):
+                        self.consensus.raise_level(lambda _: level)
+                    self.consensus.wake()
+                elif outdated := [name for check in self.level_checks for name in check(level)]:
                     raise errors.UpgradeNeeded(
                         f"this needs feature level {level}, which not all members know: install this release "
                         f"of aspenfs on {', '.join(outdated)}"

@@ -62,7 +62,7 @@ class DamagedRows:
 
     @property
     def _advice(self) -> str:
-        return _ALONE if self._store.alone else _SHARED
+        return _ALONE if self._store.is_only_member else _SHARED
 
     def problem(self) -> ClusterProblem | None:
         """Returns the problem for `aspen status`, or None if no row is known to be damaged."""

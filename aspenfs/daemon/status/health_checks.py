@@ -67,7 +67,7 @@ class HealthChecks:
                     "from the other nodes",
                 )
             )
-        if not self._has_network and not self._store.alone:
+        if not self._has_network and not self._store.is_only_member:
             found.append(
                 ClusterProblem(
                     "it was mounted without a network: its kernel keeps flock and fcntl locks, "

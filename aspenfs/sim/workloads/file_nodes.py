@@ -56,7 +56,7 @@ class SimMemberStore(ProcessTasks):
     multi-node cluster.
     """
 
-    alone = False
+    alone = is_only_member = False
 
     def __init__(self, process: SimProcess) -> None:
         super().__init__(process)

@@ -3,12 +3,14 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from aspenfs import errors
 from aspenfs.cluster.members import manager as rows
+from aspenfs.cluster.members import upgrades
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.peers.admission import NewMember
@@ -79,6 +81,52 @@ def test_a_node_without_a_row_has_nothing_to_upgrade(tmp_path: Path) -> None:
     store = NodeStore.open(tmp_path, SystemClock(), SystemEntropy())
     assert LevelUpgrader(store, MemberManager(store, store.consensus), lambda node: None).outdated() == []
     store.close()
+
+
+@asynccontextmanager
+async def only_member(directory: Path) -> AsyncIterator[tuple[NodeStore, trio.Nursery]]:
+    """A node whose other member, of an old release, was removed. Its upgrader looks often."""
+    with patch.object(upgrades, "_LOOK_S", 0.001):
+        async with store_cluster(directory, 2) as cluster, trio.open_nursery() as nursery:
+            store = cluster.stores[1]
+            members = MemberManager(store, store.consensus)
+            nursery.start_soon(LevelUpgrader(store, members, {2: OLD}.get).run)
+            await members.remove(2)
+            await until(lambda: store.alone)
+            yield store, nursery
+            nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def waiting_for_disk(store: NodeStore) -> AsyncIterator[None]:
+    """Keeps a proposal in flight, as one may be when the last other member is removed."""
+    with patch.object(store.consensus, "write", side_effect=errors.NoSpace("the disk is full")):
+        store.consensus.submit(*store.engine.txn_command([], [put(b"k/a", b"")], ()), None, lambda _: None)
+        await until(lambda: not store.alone)
+        yield
+        await trio.sleep(0.05)
+    await until(lambda: store.alone)
+
+
+def test_the_only_member_keeps_its_level_while_an_entry_waits(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with only_member(tmp_path) as (store, _):
+            async with waiting_for_disk(store):
+                pass
+            assert store.level == OLD
+
+    trio.run(main)
+
+
+def test_the_only_member_gets_just_the_level_that_it_requires_while_an_entry_waits(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with only_member(tmp_path) as (store, nursery):
+            async with waiting_for_disk(store):
+                nursery.start_soon(store.require_level, levels.SHARED_LOCKS)
+            await until(lambda: store.level > OLD)
+            assert store.level == levels.SHARED_LOCKS
+
+    trio.run(main)
 
 
 def test_a_member_that_is_down_counts(tmp_path: Path) -> None:

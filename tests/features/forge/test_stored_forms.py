@@ -80,7 +80,8 @@ async def test_threads_imports_redirects_tokens_and_keys_survive_a_backup(tmp_pa
 class WithOldMember(MemoryStore):
     """A store that refuses a level as a node does."""
 
-    alone, health, level_checks = False, Mock(), (lambda level: ["n2"],)
+    alone = is_only_member = False
+    health, level_checks = Mock(), (lambda level: ["n2"],)
     require_level = NodeStore.require_level
 
 

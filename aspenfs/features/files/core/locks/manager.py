@@ -253,7 +253,7 @@ class Locks:
         """Whether the cluster has yet to reach the feature level of shared locks. It soon will, unless a
         member runs an older release.
         """
-        return not self.store.alone and self.store.level < SHARED_LOCKS
+        return self.store.level < SHARED_LOCKS and not self.store.is_only_member
 
     async def _granted(self, ino: int, request: LockRequest, session: int) -> bool:
         """Waits until a queued request is granted. Returns False if the session ends first. Raises
