@@ -104,6 +104,7 @@ def test_child_of_another_user_with_an_empty_environment_counts(project: Path) -
 
 @long_only
 def test_installed_command_counts(project: Path) -> None:
+    (project / "aspenfs/cli/start.py").write_text("from aspenfs.cli.aspen import main\n")
     parent = "import subprocess, sys; subprocess.run([sys.prefix + '/bin/aspen'], env={'PYTHONPATH': '.'})"
     assert coverage(project, "run", "-c", parent) == ""
     assert coverage(project, "missing") == "aspenfs/cli/aspen.py: 13, 19-21, 25\n"
