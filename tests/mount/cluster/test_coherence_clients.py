@@ -197,6 +197,8 @@ def test_every_kind_of_change_reaches_the_caches_of_the_other_hosts(cluster: Fle
                 changer.aspen("kv", verb, f"{turn}/{words[0]}", *words[1:])
             else:
                 subprocess.run(["bash", "-ec", change], cwd=tops[turn], check=True, timeout=60)
+            if changer.is_nowsync:
+                changer.call("sync")  # invalidations follow the commit, for which it has not waited
             for host in cluster:
                 catch_up(host)
             first, *others = (shown(top, names) for top in tops)
