@@ -21,15 +21,15 @@ def is_sealed(node: Node) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("text", "old", "new"),  # the texts differ, since the state may still hold that of the case before
     cases(
-        (b"a-name-of-its-own", b"b-name-of-its-own"),  # the key of a row: the tree is out of order
-        long=[(b"sound and safe", b"sound and sage")],  # the value of one
+        ("whole", b"a-name-of-its-own", b"b-name-of-its-own"),  # the key of a row: the tree is out of order
+        long=[("sound and safe", b"sound and safe", b"sound and sage")],  # the value of one
     ),
 )
-def test_what_is_damaged_comes_from_another_node(cluster: Cluster, old: bytes, new: bytes) -> None:
+def test_what_is_damaged_comes_from_another_node(cluster: Cluster, text: str, old: bytes, new: bytes) -> None:
     first, second, third = cluster
-    first.sh("mkdir -p files/d; echo sound and safe > files/d/a-name-of-its-own; touch files/d/z")
+    first.sh(f"mkdir -p files/d; echo {text} > files/d/a-name-of-its-own; touch files/d/z")
     cluster.wait_for(lambda: is_sealed(second))
     if cluster.wait_leader() is second:
         first.insist("leader", "transfer", "n1")
@@ -45,10 +45,10 @@ def test_what_is_damaged_comes_from_another_node(cluster: Cluster, old: bytes, n
     def well() -> bool:
         done = second.run("cat", str(second.mountpoint / "files/d/a-name-of-its-own"), check=False)
         answers.append(done.stdout.decode().strip() or done.stderr.decode().strip().rpartition(": ")[2])
-        return answers[-1] == "sound and safe"
+        return answers[-1] == text
 
     assert wait_for(well, WELL_S), answers
-    assert set(answers) <= {EIO, "sound and safe"}
+    assert set(answers) <= {EIO, text}
     cluster.wait_for(lambda: "the quarantine is over" in second.new_log())
     cluster.wait_healthy()
     third.insist("check", "--cluster")
