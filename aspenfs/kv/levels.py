@@ -38,13 +38,14 @@ REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which 
 LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free in a repair
 IROH: Final = 4  # members with addresses of Iroh, at which older releases could not reach them
 
-KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
+KNOWN: Final = 5  # the highest level that this release supports
 
 # What a cluster below each level lacks. Messages for users show it after "until then".
 MISSING: Final[Mapping[int, str]] = {
     SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
     SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
+    5: "new features that change what the cluster stores stay off",
 }
 
 
