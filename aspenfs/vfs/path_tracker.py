@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 from aspenfs import errors
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.processes import is_making_name
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 
 Name = tuple[int, bytes]  # a directory, and a name in it
@@ -69,6 +70,7 @@ class PathTracker:
         self._inodes, self._coherence = inodes, coherence
         self._periods = [_Names(), _Names()]  # this one, the last, and perhaps that of `keep_inherited`
         self._outdated: dict[Step, tuple[int, int]] = {}  # -> the number of the change, and its tick
+        self._bypassed: dict[Step, set[int]] = {}  # outdated name -> threads that have used the new one
         self._threads: dict[int, _Thread] = {}
         self._changes = self._ticks = self._period_began = self._inherited_until = 0
 
@@ -94,6 +96,13 @@ class PathTracker:
             is_cached = False
             if thread is not None:
                 self._note_symlink(inode, thread)
+        elif self._outdated and stat.S_ISDIR(mode):
+            # The kernel moves a directory's only entry to this name, so this thread cannot use a former one
+            # again. Without a timeout, each other thread that comes this way shows itself too.
+            for step in self._outdated_names(inode):
+                is_cached = False
+                if thread:
+                    self._bypassed.setdefault(step, set()).add(thread)
         state = None if thread is None else self._threads.get(thread)
         if state is not None and state.refused_at is not None:
             if state.absent not in (None, name):  # that walk has ended, so this is another call
@@ -109,6 +118,10 @@ class PathTracker:
         if timeouts.entry_timeout_s:
             now.cached.add(name)
         return timeouts
+
+    def _outdated_names(self, inode: int) -> list[Step]:
+        steps = ((*name, inode) for period in self._periods for name in period.of_inode.get(inode, ()))
+        return [step for step in steps if step in self._outdated]
 
     def _note_symlink(self, inode: int, thread: int) -> None:
         """Records that a thread has looked up a symbolic link, so that its next request also checks the path
@@ -172,6 +185,7 @@ class PathTracker:
             self.removed(name)
             self._changes += 1
             self._outdated[(*name, inode)] = self._changes, self._ticks
+            self._bypassed.pop((*name, inode), None)
 
     def all_changed(self) -> None:
         """Marks every cached name as outdated."""
@@ -189,6 +203,7 @@ class PathTracker:
         """Ages the records of names and threads. Call it at intervals longer than SHARED_TIMEOUT_S."""
         self._ticks = now = self._ticks + 1
         self._outdated = {step: change for step, change in self._outdated.items() if change[1] >= now - 1}
+        self._bypassed = {step: pids for step, pids in self._bypassed.items() if step in self._outdated}
         self._threads = {pid: state for pid, state in self._threads.items() if state.tick >= now - NAME_TICKS}
         if now - self._period_began >= NAME_TICKS:
             self._periods[:2] = _Names(), self._periods[0]
@@ -296,11 +311,18 @@ class PathTracker:
         """Checks a failed LOOKUP. Raises Stale if the walk may have come through an outdated name, and the
         name exists where the path leads now.
 
-        That condition is narrow because mkdir(2) and similar calls do not repeat their last lookup.
+        mkdir(2) and similar calls do not repeat their last lookup, so it passes; their next request is
+        checked instead. The other conditions keep ESTALE rare where such a lookup cannot be recognised.
         """
         state = self._threads.get(caller.pid)
         outdated = await self._outdated_steps([name[0]], None, None)
-        if outdated and not self._is_renewed(state, outdated, [name]) and await self._exists_elsewhere(name):
+        outdated = [step for step in outdated if caller.pid not in self._bypassed.get(step, ())]
+        if (
+            outdated
+            and not self._is_renewed(state, outdated, [name])
+            and await self._exists_elsewhere(name)
+            and not is_making_name(caller.pid)
+        ):
             self.note_refused(caller)
             raise errors.Stale(f"another host has replaced {outdated[0][1]!r}")
         if state is not None and state.refused_at is not None and caller.pid:

@@ -124,6 +124,40 @@ def test_a_call_after_a_change_elsewhere_ends_as_on_a_local_disk(
     assert not differences
 
 
+@pytest.mark.parametrize("way", ["old", "v1", "descriptor"])
+def test_a_name_that_only_the_new_directory_has_is_made_or_refused_as_on_a_local_disk(
+    cluster: Cluster, tmp_path: Path, way: str
+) -> None:
+    """The kernel does not repeat the last lookup of these calls after ESTALE."""
+    calls = [
+        lambda at, fd: os.mkdir(at / "new", dir_fd=fd),
+        lambda at, fd: os.mknod(at / "new", dir_fd=fd),
+        lambda at, fd: os.symlink("conf", at / "new", dir_fd=fd),
+        lambda at, fd: os.link(at / "conf", at / "new", src_dir_fd=fd, dst_dir_fd=fd),
+        lambda at, fd: os.link(at / "new", at / "made", src_dir_fd=fd, dst_dir_fd=fd),
+        lambda at, fd: os.mkdir(at / "new/below", dir_fd=fd),
+    ]
+
+    def run(changer, user, call):
+        prepare(changer)
+        warm(user)
+        inside = os.open(user / "v1", os.O_PATH)
+        try:
+            replace_directory(changer)
+            call(Path("sub") if way == "descriptor" else user / way / "sub", inside)
+        except OSError as error:
+            return error.strerror
+        finally:
+            os.close(inside)
+        return listed(user)
+
+    for number, call in enumerate(calls):
+        local, name = tmp_path / str(number), f"files/{way}{number}"
+        assert run(cluster[1].mountpoint / name, cluster[3].mountpoint / name, call) == run(
+            local, local, call
+        )
+
+
 def test_a_lock_file_protects_a_file_that_is_replaced_by_rename(cluster: Cluster) -> None:
     """git's way to change a ref. Any ESTALE fails the test too."""
     (cluster[1].mountpoint / "files/n").write_text("0")
