@@ -101,7 +101,7 @@ class Ledger:
         self._memory, self._discard = memory, discard
         self._words = memory[: 8 * 4].cast("Q")
         self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
-        self._pack = msgpack.Packer().pack
+        self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
         self._end, self._limit = self._words[_END] or WORDS_BYTES, 0
         self.known: dict[int, int] = {}
         self._tables: dict[str, _Table] = {}
@@ -148,7 +148,7 @@ class Ledger:
         """Replaces the log by the present counts and tables, which then count whatever is replied."""
         counts = _ALL_COUNTS, array("Q", self.known).tobytes(), array("Q", self.known.values()).tobytes()
         tables = ((_ALL_ITEMS, name, table) for name, table in self._tables.items())
-        data = b"".join(map(msgpack.packb, (counts, *tables)))
+        data = b"".join(map(msgpack.Packer(unicode_errors="surrogateescape").pack, (counts, *tables)))
         old, words = self._start(), self._words
         start = WORDS_BYTES if old == self._second else self._second
         end = start + len(data)
@@ -168,7 +168,9 @@ class Ledger:
         middle = replied if start <= replied <= self._end else self._end
         known, tables = self.known, dict[str, dict[Any, Any]]()
         for part, is_replied in ((slice(start, middle), True), (slice(middle, self._end), False)):
-            records = msgpack.Unpacker(use_list=False, strict_map_key=False, max_buffer_size=0)
+            records = msgpack.Unpacker(
+                use_list=False, strict_map_key=False, max_buffer_size=0, unicode_errors="surrogateescape"
+            )
             records.feed(self._memory[part])
             for kind, subject, *rest in records:
                 if kind == _LOOKUP:

@@ -325,6 +325,38 @@ def test_a_shell_completes_paths_of_secrets_and_never_values(mount: Mount) -> No
     assert offered("get pk") == []
 
 
+def test_every_key_has_the_path_below_keys_that_it_has_in_kv(mount: Mount, here: Path) -> None:
+    long = "x" * 253
+    names = [
+        "%empty/a",
+        "d/%empty",
+        "d/%value",
+        "%2E",
+        "%2E%2E/b",
+        "n%00l",
+        "caf\udce9",
+        "%25empty",
+        "%25value",
+    ]
+    names += [f"{long[:251]}%+/xx{rest}" for rest in ("aaa", "ccc/d")] + [long + "b"]
+    kv, keys = mount.mountpoint / "kv/%empty/odd", here / "keys/%empty/odd"
+    for name in [*names, "50%25"]:
+        (kv / name).parent.mkdir(parents=True, exist_ok=True)
+        (kv / name).write_text(ascii(name))
+    found = [str(Path(top, name).relative_to(keys)) for top, _, files in os.walk(keys) for name in files]
+    assert sorted(found) == sorted([*names, "50%"]), "a name that needs no escape stays as it was released"
+    for name in names:
+        assert (keys / name).read_text() == ascii(name)
+        (keys / name).write_text("new")
+        assert (kv / name).read_text() == "new"
+    mount.aspen("secrets", "write", "sys/policy/odd", 'policy=path "keys//odd/d" { capabilities = ["read"] }')
+    mount.aspen("secrets", "write", "auth/unix/users/odd", "uid=4711", "policies=odd")
+    assert sh(here, f"cat {keys}/d/%value", uid=4711).stdout == "new"
+    assert sh(here, f"cat {keys}/d/%empty", uid=4711).returncode
+    (keys / "d/%empty").unlink()
+    assert mount.aspen("kv", "get", "/odd/d") == b"new"
+
+
 def test_a_guarded_directory_of_kv_is_open_by_policy_alone(mount: Mount, here: Path) -> None:
     kv = mount.mountpoint / "kv"
     mount.aspen("kv", "put", "guarded/db/host", "db1")

@@ -210,6 +210,7 @@ def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
 
 FEATURE: Final = Feature(
     name="secrets",
+    requires=("kv",),
     make=_make,
     events=_events,
     commands={

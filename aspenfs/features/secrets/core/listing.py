@@ -18,12 +18,18 @@ def names_below(store: Store, parent: bytes, after: str, limit: int) -> list[str
 
 
 def _names(store: Store, parent: bytes, after: bytes) -> Iterator[str]:
+    for name in raw_names(store, parent, _behind(parent + after) if after else parent):
+        with suppress(UnicodeDecodeError):
+            yield name.decode()
+
+
+def raw_names(store: Store, parent: bytes, start: bytes) -> Iterator[bytes]:
+    """Yields the names directly below `parent`, from the key `start` on. Directories end with '/'."""
     end = prefix_end(parent)
-    rows = store.scan(_behind(parent + after) if after else parent, end)
+    rows = store.scan(start, end)
     while (row := next(rows, None)) is not None:
         name, slash, _ = row[0][len(parent) :].partition(b"/")
-        with suppress(UnicodeDecodeError):
-            yield (name + slash).decode()
+        yield name + slash
         if slash:
             rows = store.scan(_behind(parent + name + slash), end)
 

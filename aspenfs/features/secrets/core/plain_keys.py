@@ -5,13 +5,13 @@ everybody but root and then opened by policy (`aspen secrets guard`). Policies n
 `keys/app/db`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
-from aspenfs.features.secrets.core.listing import names_below
+from aspenfs.features.secrets.core.listing import names_below, raw_names
 from aspenfs.features.secrets.core.request import (
     DONE,
     JSON,
@@ -38,7 +38,7 @@ class PlainKeys:
         self._store = store
 
     def get(self, path: str) -> Record | None:
-        return self._store.get(KEYS + path.encode())
+        return self._store.get(_key(path))
 
     def names(self, path: str, after: str = "", limit: int = 0) -> Sequence[str]:
         """Returns the names directly below `path`; directories end with '/'. Names that are not UTF-8 are
@@ -47,15 +47,19 @@ class PlainKeys:
         parent = KEYS + (path.encode() + b"/" if path else b"")
         return names_below(self._store, parent, after, limit)
 
+    def components(self, prefix: bytes, first: bytes = b"") -> Iterator[bytes]:
+        """Yields what follows `prefix` in the keys, up to and with the next '/', from `first` on."""
+        return raw_names(self._store, KEYS + prefix, KEYS + prefix + first)
+
     async def write(self, path: str, value: bytes) -> None:
         if not path:
             raise errors.InvalidArgument("a key needs a name")
         if len(value) > limits.VALUE_BYTES_MAX:
             raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
-        await self._change(put(KEYS + path.encode(), value))
+        await self._change(put(_key(path), value))
 
     async def delete(self, path: str) -> None:
-        await self._change(delete(KEYS + path.encode()))
+        await self._change(delete(_key(path)))
 
     async def _change(self, operation: tuple[object, ...]) -> None:
         result = await self._store.txn([], [operation])
@@ -67,7 +71,7 @@ class PlainKeys:
         return await ROUTES.answer(request, self._handle)
 
     async def _handle(self, request: SecretsRequest) -> SecretsResponse:
-        path = request.path.rstrip("/")
+        path = request.path
         match request.operation:
             case SecretsOperation.LIST:
                 names = self.names(path)
@@ -90,6 +94,10 @@ class PlainKeys:
 
     async def tidy(self, now_ns: int) -> None:
         pass
+
+
+def _key(path: str) -> bytes:
+    return KEYS + path.encode(errors="surrogateescape")
 
 
 def _value_in(data: JSON) -> bytes:

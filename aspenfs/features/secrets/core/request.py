@@ -158,3 +158,7 @@ class SecretsEngine(Protocol):
 
     async def tidy(self, now_ns: int) -> None:
         """Removes expired objects. Called about once a minute, on one unsealed node of the cluster."""
+
+
+class ExactPath(str):
+    """A request's path whose slashes and dots are part of a name, as in a key of `kv/`. It is not cleaned."""

@@ -26,6 +26,7 @@ from aspenfs.features.secrets.core.request import (
     NO_DATA,
     NOBODY,
     CallerIdentity,
+    ExactPath,
     Person,
     SecretsOperation,
     SecretsRequest,
@@ -145,7 +146,7 @@ class SecretsCore:
         """
         if self.seal.takeover is not None:
             await self.seal.takeover.wait()
-        path = clean(path)
+        path = path if isinstance(path, ExactPath) else clean(path)
         if path not in _SEALED:
             if barrier:
                 await self.store.barrier()  # to see revocations made on other nodes

@@ -1,11 +1,12 @@
 """secrets/keys/: the keys of kv/ as files, with access controlled by policies."""
 
 import os
+from itertools import islice
 
 from aspenfs import errors, limits
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
-from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.request import ExactPath, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     DRAFT,
@@ -17,6 +18,14 @@ from aspenfs.features.secrets.tree.engine_view import (
     directory,
     truncate_flags,
     value_file,
+)
+from aspenfs.features.secrets.tree.key_names import (
+    as_bytes,
+    as_text,
+    entries,
+    is_directory,
+    key_of,
+    target_of,
 )
 from aspenfs.vfs.buffer import Buffer, BufferedFile
 from aspenfs.vfs.bytes_file import FrozenFile
@@ -31,15 +40,21 @@ class PlainKeysView(EngineView):
         self.writers: list[KeyWriter] = []  # open files, oldest first
 
     def _policy_path(self, path: str) -> str:
-        return f"{self.mount}/{path}"
+        return ExactPath(f"{self.mount}/{path}")
+
+    def _listing_path(self, prefix: bytes) -> str:
+        """Returns the path whose `list` shows a directory. A piece of a long name counts as its parent."""
+        return self._policy_path(as_text(prefix[: prefix.rfind(b"/") + 1]))
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
-        below = self._policy_path(path)
-        if not path or self.keys.names(path, limit=1):
-            if path and not who.may_reach(below):
+        raw, prefix = target_of(path)
+        if prefix is not None and is_directory(self.keys, prefix):
+            if path and not who.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
-            return directory(listed=who.may(SecretsOperation.LIST, below.rstrip("/") + "/"))
-        key = path.removesuffix(f"/{VALUE_NAME}")
+            return directory(listed=who.may(SecretsOperation.LIST, self._listing_path(prefix)))
+        if raw is None:
+            raise errors.NotFound(path)
+        key = as_text(raw)
         record = self.keys.get(key)
         reads = who.may(SecretsOperation.READ, self._policy_path(key))
         writes = who.may(SecretsOperation.UPDATE, self._policy_path(key))
@@ -50,24 +65,21 @@ class PlainKeysView(EngineView):
         return value_file(len(record.value) if record is not None else 0, 0, reads=reads, writes=writes)
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
-        below = f"{path}/" if path else ""
-        who.require(SecretsOperation.LIST, self._policy_path(below))
+        key, prefix = target_of(path)
+        if prefix is None:
+            raise errors.NotADirectory(path)
+        who.require(SecretsOperation.LIST, self._listing_path(prefix))
 
-        def listed(after: str, limit: int) -> tuple[list[str], str | None]:
-            names = self.keys.names(path, after, limit)
-            first = [VALUE_NAME] if not after and path and self.keys.get(path) is not None else []
-            # A key that is also a directory is listed as the directory, which may be on a later page.
-            shown = [
-                name.rstrip("/")
-                for name in names
-                if name.endswith("/") or not self.keys.names(below + name, limit=1)
-            ]
-            return first + shown, names[-1] if len(names) == limit else None
+        def listed(position: str, limit: int) -> tuple[list[str], str | None]:
+            page = list(islice(entries(self.keys, prefix, as_bytes(position)), limit + 1))
+            following = as_text(page.pop()[0]) if len(page) > limit else None
+            own = [VALUE_NAME] if not position and key and self.keys.get(as_text(key)) is not None else []
+            return own + [as_text(name) for _, name in page], following
 
         return listed
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
-        key, access = path.removesuffix(f"/{VALUE_NAME}"), flags & os.O_ACCMODE
+        key, access = key_of(path), flags & os.O_ACCMODE
         value = b""
         if access != os.O_RDONLY:
             await who.check(SecretsOperation.UPDATE, self._policy_path(key))
@@ -82,7 +94,7 @@ class PlainKeysView(EngineView):
         """Creates an empty key at once and opens it. If the policies allow `create` but not `update`, it is
         stored on close.
         """
-        key = path.removesuffix(f"/{VALUE_NAME}")
+        key = key_of(path)
         exists, empty = self.keys.get(key) is not None, SecretValue(RAW, b"").fields()
         if exists and flags & os.O_EXCL:
             who.require(SecretsOperation.CREATE, self._policy_path(key))
@@ -99,7 +111,7 @@ class PlainKeysView(EngineView):
         await who.request(SecretsOperation.UPDATE, self._policy_path(key), SecretValue(RAW, value).fields())
 
     async def remove(self, who: Authorizer, path: str) -> None:
-        await who.request(SecretsOperation.DELETE, self._policy_path(path.removesuffix(f"/{VALUE_NAME}")))
+        await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         """Resizes the calling process's open file of this key, since ftruncate(2) arrives without a file
@@ -108,7 +120,7 @@ class PlainKeysView(EngineView):
         Without an open file, it writes the resized value at once, unless the size is right: the daemon's
         successor repeats the request after a crash.
         """
-        key = path.removesuffix(f"/{VALUE_NAME}")
+        key = key_of(path)
         for writer in reversed(self.writers):
             if writer.is_of(who, key):
                 writer.resize(size)

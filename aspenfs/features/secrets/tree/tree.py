@@ -29,8 +29,10 @@ from aspenfs.features.secrets.core.router import (
     SecretsCore,
     anonymous_identity,
 )
+from aspenfs.features.secrets.core.unsealed import KEYS
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
+from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.kv.types import Event
@@ -122,6 +124,8 @@ class SecretsTree(Tree):
         """
         above = self._inodes.item(parent)
         uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:]
+        if above.path.partition("/")[0] != KEYS.path:  # a key's name may be any bytes
+            _require_utf8(name)
         return UserPath(_below(above.path, name), uid, gid)
 
     async def _at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
@@ -269,7 +273,7 @@ class SecretsTree(Tree):
         # A client prepares each page.
         pager = self._listings.pop(ino) if self._client else self._listings[ino]
         shown, behind = pager(behind or "", limit)
-        return [name.encode() for name in shown], behind
+        return [as_bytes(name) for name in shown], behind
 
     def parent_of(self, ino: int) -> int:
         place = self._inodes.item(ino)
@@ -395,8 +399,11 @@ def _pid(caller: Caller | None) -> int:
 
 
 def _below(path: str, name: bytes) -> str:
+    return f"{path}/{as_text(name)}" if path else as_text(name)
+
+
+def _require_utf8(name: bytes) -> None:
     try:
-        decoded = name.decode()
+        name.decode()
     except UnicodeDecodeError:
         raise errors.InvalidArgument(f"the name of a secret is UTF-8: {name!r}") from None
-    return f"{path}/{decoded}" if path else decoded

@@ -151,7 +151,7 @@ class PathHashes:
     async def digest(self, path: str, content: bytes) -> bytes:
         """Returns a digest of a file's content, with which nobody can test a guess without the key."""
         await self.load()
-        return hmac.digest(self._content_key, path.encode() + b"\0" + content, "sha256")
+        return hmac.digest(self._content_key, path.encode(errors="surrogatepass") + b"\0" + content, "sha256")
 
 
 def hash_path(key: bytes, path: str) -> str:

@@ -200,7 +200,7 @@ class Acl:
         """Returns the rule that applies to `path`, or None. For a listing, the path is tried with and without
         a final '/'.
         """
-        if not listing:
+        if not listing or path.endswith("//"):  # a rule for keys/ does not list the keys below "/"
             return self._exact.get(path) or self._match(path)
         bare = path.rstrip("/")
         rule = self._exact.get(bare + "/") or self._exact.get(bare)
