@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.exports.core.export import FILES, SECRETS
-from aspenfs.features.exports.core.protocol import DATA_BYTES_MAX, LOCK_WAIT
+from aspenfs.features.exports.core.protocol import CONTENT_BYTES_MAX, DATA_BYTES_MAX, LOCK_WAIT
 from aspenfs.features.exports.tree.inodes import RemoteInode
 from aspenfs.features.exports.tree.link import Link, RemoteCall
 from aspenfs.kv.watch import Signal
@@ -305,6 +305,15 @@ class RemoteFile(OpenFile):
         elif call.result is not None:
             self.inode.table.bind(self.inode, call.result[0])
             self.inode.table.set_ticket(self.inode, call.result[1])
+        is_read_secret = self.key[0] == SECRETS and not self.flags & os.O_ACCMODE
+        if is_read_secret and self.content is None and call.error is None:
+            # The ledger has no secrets, so a successor fetches the value again, to outlast this member.
+            arguments = self.number, 0, CONTENT_BYTES_MAX + 1
+            self._link.start(RemoteCall("read", arguments, done=self._keep_content))
+
+    def _keep_content(self, call: RemoteCall) -> None:
+        if call.error is None and len(call.result) <= CONTENT_BYTES_MAX:
+            self.content = call.result
 
     def set_lock_lost(self, is_lost: bool) -> None:
         if is_lost != self._has_lost_lock:
