@@ -22,7 +22,8 @@ class Release:
         with zipfile.ZipFile(COMPAT / wheel) as archive:
             archive.extractall(self.path)
         # The installed script `aspen` is that of the code under test, and imports this module.
-        (self.path / "aspenfs/cli/start.py").write_text("from aspenfs.cli.aspen import main\n")
+        if not (start := self.path / "aspenfs/cli/start.py").exists():
+            start.write_text("from aspenfs.cli.aspen import main\n")
         compileall.compile_dir(self.path, quiet=1)
 
     def used_by(self, node: Mount) -> None:
@@ -35,6 +36,7 @@ class Release:
 
 FIRST: Final = functools.partial(Release, "aspenfs-0.1.0-py3-none-any.whl")
 SECOND: Final = functools.partial(Release, "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl")
+THIRD: Final = functools.partial(Release, "aspenfs-0.3.0.dev0-py3-none-linux_x86_64.whl")
 
 
 def upgrade(node: Mount) -> None:
