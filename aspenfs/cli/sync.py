@@ -19,7 +19,7 @@ def sync(settings: GlobalOptions, as_json: bool) -> None:
     """Wait until everything written so far survives a loss of power.
 
     The kernel answers sync(1) and syncfs(2) on a FUSE mount without asking its daemon; this asks it.
-    On a mount with the option nowsync it fails once after changes were lost.
+    It fails once after changes were lost.
     """
     with failures(), settings.client() as client:
         revision = client.call("sync").result

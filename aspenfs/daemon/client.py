@@ -196,10 +196,12 @@ class Client:
 
     async def _sweep(self) -> None:
         self._remote.sweep()
+        self._remote.files.update_ledger()
         self._losses()
 
     async def _sync(self, call: Call) -> int:
         await self._filesystem.sync()
+        self._remote.files.raise_any_loss()
         return 0
 
     # --- ending ---
@@ -231,6 +233,7 @@ class Client:
         for file in self._remote.files.by_number.values():
             if hands_over and file.unanswered:
                 file.lose_changes()
+        self._remote.files.update_ledger()
 
     # --- status ---
 

@@ -485,8 +485,10 @@ class Node:
         """
         try:
             await self.filesystem.sync()
-        finally:
+        except errors.AspenError:  # a call that is cancelled reports nothing
             self.losses.raise_unreported()
+            raise
+        self.losses.raise_unreported()
         await self.store.ahead.wait()
         return await self.store.committed()
 

@@ -4,9 +4,11 @@ import os
 import stat
 import struct
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -162,13 +164,17 @@ def test_every_open_descriptor_reports_a_loss_and_then_goes_on(mode: str) -> Non
         assert await written.read(0, 9) == b"old"
         await closed.write(0, b"page", mapped=True)
         await (await a.host.mounted.open(b"other")).sync(False)
-        syncs = [partial(each.sync, False) for each in (synced, directory)]
+        syncs = [partial(each.sync, False) for each in (synced, directory, closed, written)]
         with pytest.raises(errors.Lost):  # of which the kernel may make a short count
             await written.write(0, b"x")
-        for call in (partial(written.write, 0, b"x"), closed.flush, *syncs):
+        for _ in range(3):  # as at exec and exit
+            with pytest.raises(errors.Lost):
+                await closed.flush()
+        for call in (partial(written.write, 0, b"x"), *syncs):
             with pytest.raises(errors.Lost):
                 await call()
             await call()
+        await closed.flush()
 
     with_holder(test, mode)
 
@@ -180,7 +186,74 @@ def test_calls_that_wait_get_the_loss() -> None:
         a.store.cut = True
         closed, _ = await together(file.flush, partial(revoke, a, b))
         assert isinstance(closed, errors.Lost)
+
+    with_holder(test, "wsync")
+
+
+@pytest.mark.parametrize("is_reopened", [False, True], ids=["same descriptor", "new descriptor"])
+@pytest.mark.parametrize("between", ["close", "write", "fallocate", "rename", "cancelled fsync"])
+def test_no_other_call_takes_a_loss_from_fsync(between: str, is_reopened: bool) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        async def cancelled_sync() -> None:
+            with trio.move_on_after(1), patch.object(a.store, "committed", trio.sleep_forever):
+                await file.sync(False)
+
+        file = await a.host.mounted.open(b"f")
+        await file.write(0, b"new")
+        await revoke(a, b)
+        steps: dict[str, Any] = {
+            "close": file.flush,
+            "write": partial(file.write, 0, b"x"),
+            "fallocate": partial(file.allocate, 0, 0, 100, False),
+            "rename": partial(a.tree.rename, 1, b"f", 1, b"f", 0),
+            "cancelled fsync": cancelled_sync,
+        }
+        for _ in range(3):
+            with suppress(errors.Lost):
+                await steps[between]()
+        if is_reopened:
+            await file.release()
+            file = await a.host.mounted.open(b"f")
+        with pytest.raises(errors.Lost):
+            await file.sync(False)
         await file.sync(False)
+
+    with_holder(test, "wsync")
+
+
+def test_a_loss_after_a_close_that_timed_out_reaches_fsync_and_aspen_sync(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        losses = LostChanges(a.host.volume, a.host.tasks, tmp_path, print)
+        file = await a.host.mounted.open(b"f")
+        await file.write(0, b"new")
+        a.store.cut = True
+        with pytest.raises(errors.NoQuorum):
+            await file.flush()
+        await file.release()
+        await revoke(a, b)
+        with pytest.raises(errors.Lost):
+            await (await a.host.mounted.open(b"f")).sync(False)
+        with pytest.raises(errors.Lost):
+            losses.raise_unreported()
+
+    with_holder(test, "wsync")
+    caplog.clear()
+
+
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_a_failed_close_stops_the_rename_unless_the_file_is_written_anew(is_rewritten: bool) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await a.host.mounted.open(b"f")
+        await file.write(0, b"new")
+        await revoke(a, b)
+        with pytest.raises(errors.Lost):  # which a shell ignores
+            await file.flush()
+        await a.tree.open(ino, os.O_WRONLY | os.O_TRUNC * is_rewritten, CALLER)
+        with suppress(errors.Lost):
+            await a.tree.rename(1, b"f", 1, b"g", 0)
+        assert a.tree.entry_is(1, b"g", ino) == is_rewritten
 
     with_holder(test, "wsync")
 
@@ -240,6 +313,7 @@ def test_the_next_start_reports_an_unclean_end_once(
     end: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def start(mount: Mount) -> LostChanges:
+        mount.host.volume.losses.clear()  # a new mount has a new ledger
         losses = LostChanges(mount.host.volume, mount.host.tasks, tmp_path, print)
         losses.begin()
         return losses

@@ -45,19 +45,24 @@ class LostChanges:
     ) -> None:
         self._volume, self._tasks, self._note_event = volume, tasks, note_event
         self._marker, self._nowsync = directory / _MARKER, volume.delegations.nowsync
-        self._rows: list[dict[str, Any]] = []
-        self._unreported = 0  # changes lost with `nowsync` since the last `aspen sync`
+        self._record = volume.losses
+        self._rows: list[dict[str, Any]] = list(self._record.get("rows", ()))
         volume.delegations.on_loss.append(self._on_loss)
+
+    @property
+    def _unreported(self) -> int:
+        """The number of changes that were lost since the last `aspen sync`."""
+        return int(self._record.get("unreported", 0))
 
     def begin(self) -> None:
         """Reports a previous daemon that ended with uncommitted changes, and updates the marker file. Call it
         before the trees begin or take over.
         """
         if inos := list(self._volume.uncommitted):
-            self._unreported += self._nowsync
+            self._record["unreported"] = self._unreported + 1
             events = [Event(layout.inode_key(ino), None, None) for ino in inos]
             self._tasks.spawn(partial(self._find_paths, self._add(None, _CRASHED), events))
-        elif self._marker.exists() and not self._volume.store.alone:
+        elif self._marker.exists() and not (self._volume.store.alone or self._unreported):
             self._add(None, _UNCLEAN)
         try:
             if self._nowsync:
@@ -85,30 +90,33 @@ class LostChanges:
 
         With `wsync` there is never one, because the affected call or open file reports each loss.
         """
-        return [_PROBLEM] if self._unreported else []
+        return [_PROBLEM] if self._unreported and self._nowsync else []
 
     def raise_unreported(self) -> None:
         """For `aspen sync`: raises Lost once after a loss, as syncfs(2) reports a failed write-back."""
-        count, self._unreported = self._unreported, 0
+        count, cause = self._record.pop("unreported", 0), self._record.pop("failed write", None)
         if count:
             raise errors.Lost(
                 f"{loss_text(count)} since the last `aspen sync`: `aspen status` lists the paths"
             )
+        if cause is not None:
+            raise errors.Lost(f"a write that had returned has failed since the last `aspen sync`: {cause}")
 
     def _add(self, count: int | None, cause: str) -> dict[str, Any]:
         row: dict[str, Any] = {"time": utc(self._volume.now()), "count": count, "cause": cause, "paths": []}
-        self._rows = [*self._rows, row][-LOSSES_MAX:]
+        self._record["rows"] = self._rows = [*self._rows, row][-LOSSES_MAX:]
         log.warning("%s: %s", loss_text(count), cause)
         self._note_event(f"{loss_text(count)}: {cause}")
         return row
 
     def _on_loss(self, loss: EpochEnd) -> None:
-        if self._nowsync:
-            self._unreported += loss.count
+        if self._nowsync or self._volume.uncommitted:  # else the calls have not returned yet
+            self._record["unreported"] = self._unreported + loss.count
         self._tasks.spawn(partial(self._find_paths, self._add(loss.count, str(loss.error)), loss.events))
 
     async def _find_paths(self, row: dict[str, Any], events: Sequence[Event]) -> None:
         with suppress(errors.Diverged, errors.Corrupt):  # a damaged state has no names; the count is reported
             paths = await paths_of(self._volume, events, LOST_PATHS_MAX)
             row["paths"] = [repr(os.fsdecode(b"files/" + path))[1:-1] for path in paths]  # printable
+            self._record["rows"] = self._rows
             log.warning("changes were lost: paths=%s", row["paths"])

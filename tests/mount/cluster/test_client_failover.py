@@ -15,6 +15,7 @@ from typing import Final
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.features.exports.core.protocol import SESSION_S
 from aspenfs.features.exports.service import credentials_file
 from tests.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
@@ -162,9 +163,10 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
         name: caller(f"get({name})", f"put({name})", f"fsync({name})") for name in ("clean", "moved", "taken")
     }
     found |= {
-        "written": caller("put(written)", "put(written)", "fsync(written)"),
-        "synced": caller("fsync(synced)", "fsync(synced)"),
-        "closed": caller("close(closed)"),
+        "written": caller("put(written)", "put(written)", "put(written)", "fsync(written)"),
+        "synced": caller("close(dup(synced))", "close(dup(synced))", "fsync(synced)", "fsync(synced)"),
+        "closed": caller("close(closed)", "rename('closed', 'closed.1')"),
+        "reopened": caller(*[f"fsync(open('closed{'' if is_unsynced else '.1'}', O_RDONLY))"] * 2),
         "unlinked": caller("get(unlinked)", "put(unlinked) or fsync(unlinked)"),
         **{
             name: caller(f"put({name})", f"ftruncate({name}, 3)", f"put(open({name!r}, O_RDWR | O_SYNC))")
@@ -173,14 +175,15 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     }
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
-        "written": f"{loss} {loss} ok",
-        "synced": f"{loss} ok",
-        "closed": loss,
+        "written": f"{loss} {loss} ok {loss}",
+        "synced": f"{loss} {loss} {loss} ok",
+        "closed": f"{loss} {loss}",
+        "reopened": f"{loss} ok",
         "unlinked": unlinked if has_session else "ESTALE ESTALE",
         **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_session else "EIO EIO EIO"),
     }, tree
     expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written"), "new")
-    expected |= {} if is_unsynced else {"synced": "new", "closed": "new"}
+    expected |= {} if is_unsynced else {"synced": "new", "closed.1": "new"}
     expected |= dict.fromkeys(("flocked", "ranged"), "new" if has_session else "old")
     stored = scene.other.sh(f"cd {tree}; grep '' {' '.join(expected)}")
     assert dict(line.split(":") for line in stored.split()) == expected, tree
@@ -220,6 +223,10 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
         assert patient("flock(f, LOCK_UN)") == "ok"
         assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
     assert host.figure("lost_locks_total") == (4 if column in ENDS_SESSION else 0)
+    if column != OWN_RESTART:  # the draft, at least
+        with pytest.raises(errors.Lost):
+            host.call("sync")
+    host.call("sync")
     if column in ENDS_SESSION:
         assert "lost with a member" in host.aspen("status", check=False).decode()
 

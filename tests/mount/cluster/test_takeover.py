@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs import errors
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import read_pid, wait_for
 from tests.sizes import long_only
@@ -81,6 +82,7 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
             lost.write(b"x")
             node.crash()
             os.fsync(synced.fileno())
+            node.run("true")  # a child closes its copy of the descriptor
             try:
                 os.fsync(lost.fileno())
             except OSError as error:
@@ -94,6 +96,9 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
         )
         node.restart()
         os.fsync(lost.fileno())  # each loss is reported once
+        assert [row["paths"] for row in node.call("status")["losses"]] == [["files/lost"]]
+        with pytest.raises(errors.Lost):
+            node.call("sync")
 
 
 @long_only

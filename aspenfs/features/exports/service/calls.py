@@ -521,6 +521,7 @@ class ClientCall:
         have changed. A secret is never read twice for one open file.
         """
         if (opened := self._session.handles.get(handle)) is not None:
+            opened.is_resumed = True
             kept = self._cache.keep(opened.path, opened.ino) if opened.fh else None
             return None if kept is None else (kept.number, kept.ticket)
         flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC)
@@ -639,7 +640,16 @@ class ClientCall:
             await self._give_again(known)
 
     async def fsync(self, handle: int, data_only: bool) -> None:
-        await self._file(handle).target.sync(data_only)
+        opened = self._file(handle)
+        failure = opened.sync_failure if opened.is_resumed else None
+        try:
+            await opened.target.sync(data_only)
+        except errors.AspenError as error:
+            failure = error
+        is_loss = not isinstance(failure, errors.NoQuorum | errors.BucketError)
+        opened.sync_failure, opened.is_resumed = failure if is_loss else None, False
+        if failure is not None:
+            raise failure
 
     async def release(self, handle: int) -> None:
         await self._session.release(handle, stores=True)

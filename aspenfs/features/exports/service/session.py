@@ -67,6 +67,8 @@ class Opened:
     pid: int = 0  # on the client, of the last process that took a lock through it
     is_changed: bool = False  # since it was opened
     failure: errors.AspenError | None = None  # of a write that the client has not waited for
+    sync_failure: errors.AspenError | None = None  # the loss that its last fsync has reported
+    is_resumed: bool = False  # since that fsync, whose answer may have been lost with its connection
     uses: int = 0  # by calls under way
     is_released: bool = False  # by the client; as under a kernel, the last of those calls closes it
 

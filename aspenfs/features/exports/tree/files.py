@@ -19,7 +19,7 @@ from aspenfs.features.exports.core.protocol import CONTENT_BYTES_MAX, DATA_BYTES
 from aspenfs.features.exports.tree.inodes import RemoteInode
 from aspenfs.features.exports.tree.link import Link, RemoteCall
 from aspenfs.kv.watch import Signal
-from aspenfs.limits import FILE_BYTES_MAX
+from aspenfs.limits import FILE_BYTES_MAX, LOST_INODES_MAX
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.lock_table import Lock, Table, same_owner, with_lock, without_range
 from aspenfs.vfs.processes import same_process
@@ -50,6 +50,11 @@ class RemoteFiles:
         self._last_number: int = self._facts.get("generation", 0) << 40
         self._facts["generation"] = self._facts.get("generation", 0) + 1
         self.losses: dict[str, int] = table("client.losses")  # "files" and "locks", since the mount began
+        # The losses that fsync(2) has yet to report. An inode has True while its loss must stop a rename.
+        inodes, numbers, self._has_loss = self._facts.get("errors", ((), (), False))
+        self._lost_inodes: dict[tuple[int, int], bool] = dict(inodes)
+        self._sync_errors: dict[int, errors.AspenError] = dict.fromkeys(numbers, errors.Lost(_CHANGES_LOST))
+        self._is_record_old = False
 
     def new_number(self) -> int:
         self._last_number += 1
@@ -65,6 +70,7 @@ class RemoteFiles:
 
     def remove(self, file: "RemoteFile") -> None:
         del self.by_number[file.number]
+        self._sync_errors.pop(file.number, None)
         self.with_content.pop(file, None)
         self.by_inode[file.inode].remove(file)
         if not self.by_inode[file.inode]:
@@ -80,6 +86,53 @@ class RemoteFiles:
         self.losses[kind] = self.losses.get(kind, 0) + 1
         what = "the locks on a file" if kind == "locks" else "changes of a file that were not synced"
         log.warning("lost with a member: %s: inode=%d", what, inode.table.mount.inode_of(inode.ino))
+
+    # --- errors that outlast write(2) and close(2), as on a member ---
+
+    def keep_error(self, file: "RemoteFile", error: errors.AspenError) -> None:
+        """Keeps an error for the next fsync(2) of each descriptor that shares the file's changes, or of one
+        that is opened later.
+        """
+        for other in file.sharers():
+            self._sync_errors.setdefault(other.number, error)
+        self._lost_inodes[file.key] = self._has_loss = self._is_record_old = True
+        if len(self._lost_inodes) > LOST_INODES_MAX:
+            del self._lost_inodes[next(iter(self._lost_inodes))]
+        self.update_ledger()
+
+    def take_error(self, file: "RemoteFile") -> errors.AspenError | None:
+        """Returns the error for fsync(2), which then counts as reported."""
+        error = self._sync_errors.pop(file.number, None)
+        if self._lost_inodes.pop(file.key, None) is not None:
+            error = error or errors.Lost(_CHANGES_LOST)
+        self._is_record_old |= error is not None
+        return error
+
+    def allow_rename(self, inode: RemoteInode) -> bool:
+        """Records that a program has received the inode's error, or has emptied the file. Returns False if
+        a rename was allowed already.
+        """
+        key = inode.table.tree, inode.ino
+        if was_refused := self._lost_inodes.get(key, False):
+            self._lost_inodes[key], self._is_record_old = False, True
+        return was_refused
+
+    def before_link(self, inode: RemoteInode) -> None:
+        """Raises Lost once for a file that may be incomplete, so that it replaces no good one."""
+        if self.allow_rename(inode):
+            raise errors.Lost(_CHANGES_LOST)
+
+    def raise_any_loss(self) -> None:
+        """For `aspen sync`: raises Lost once after a loss."""
+        if self._has_loss:
+            self._has_loss, self._is_record_old = False, True
+            raise errors.Lost("a write that had returned has failed since the last `aspen sync`")
+
+    def update_ledger(self) -> None:
+        """Records the errors that are left. Call it often, but not before the reply that reports one."""
+        if self._is_record_old:
+            self._facts["errors"] = tuple(self._lost_inodes.items()), tuple(self._sync_errors), self._has_loss
+            self._is_record_old = False
 
     # --- another connection ---
 
@@ -211,7 +264,8 @@ class RemoteFile(OpenFile):
     """A file that is open at a member under the handle `number`.
 
     `changed_by`, `accepted_by` and `synced_by` are the orders of its last change that was sent, that was
-    answered, and that a flush has followed. `late_error` waits to be reported; after `end` every call fails.
+    answered, and that a flush has followed. `late_error` is for write(2) and close(2); after `end` every call
+    fails.
     """
 
     def __init__(
@@ -261,6 +315,8 @@ class RemoteFile(OpenFile):
             # One of its writes may have failed, and then close(2) must not store the rest.
             file.end = errors.Lost("this secret was being written when the previous daemon ended")
         files.add(file)
+        if file.late_error is not None:
+            files.keep_error(file, file.late_error)
         return file
 
     def _record(self) -> None:
@@ -276,24 +332,30 @@ class RemoteFile(OpenFile):
         self.content = None
         self._files.with_content.pop(self, None)
 
+    def sharers(self) -> list["RemoteFile"]:
+        """Returns the open files through which a program may sync the changes of this one."""
+        return self._files.by_inode.get(self.inode, []) if self.key[0] == FILES else [self]
+
     def lose_changes(self) -> None:
         """Reports a loss through every descriptor of the file, since a program may sync through any."""
         self.synced_by = self.accepted_by
         if self.late_error is None:
             self._files.note_loss("files", self.inode)
-        for file in self._files.by_inode.get(self.inode, ()) if self.key[0] == FILES else (self,):
+        self._files.keep_error(self, errors.Lost(_CHANGES_LOST))
+        for file in self.sharers():
             file.fail_late(errors.Lost(_CHANGES_LOST))
 
     def fail_late(self, error: errors.AspenError) -> None:
         self.late_error, self._writes_behind = self.late_error or error, False
         self._record()
 
-    def _raise_late_error(self, *, in_write: bool = False) -> None:
-        """The first write that fails leaves the error for the next call too, as on a member."""
+    def _raise_late_error(self) -> None:
+        """Raises an error in two changes, and then leaves it to fsync(2) alone, as on a member."""
         if (error := self.late_error) is not None:
-            self._has_failed_write = in_write and not self._has_failed_write
+            self._has_failed_write = not self._has_failed_write
             if not self._has_failed_write:
                 self.late_error = None
+                self._files.allow_rename(self.inode)
                 self._record()
             raise error
 
@@ -373,18 +435,23 @@ class RemoteFile(OpenFile):
         elif call.name == "write_behind":
             if isinstance(call.error, errors.ClusterError | errors.LockLost):
                 self.lose_changes()
+            self._files.keep_error(self, self._reported(call.error))
             self.fail_late(self._reported(call.error))
             self.inode.table.mount.invalidate_data(self.inode.ino)
+        elif isinstance(call.error, errors.Lost) and self.is_unsynced:  # the member may not last until fsync
+            self._files.keep_error(self, call.error)
 
     def opened_changed(self, order: int) -> None:
         """Records that the call which opened the file has created or truncated it."""
         self.changed_by = self.accepted_by = order
+        if self.flags & os.O_TRUNC:
+            self._files.allow_rename(self.inode)
 
     async def _run_change(self, call: RemoteCall) -> Any:
         await self._start(call).wait()
         if call.error is not None:
             if call.error.errno == errno.EIO:  # one error reports both
-                self._raise_late_error(in_write=call.name == "write")
+                self._raise_late_error()
             raise self._reported(call.error)
         return call.result
 
@@ -408,7 +475,7 @@ class RemoteFile(OpenFile):
                 else first + await self.write(offset + first, data[first:], mapped)
             )
         if not mapped:  # an error would drop the page, and reach no program
-            self._raise_late_error(in_write=True)
+            self._raise_late_error()
         appends = self.appends and not mapped
         is_behind = self._writes_behind and not mapped and self._link.is_responsive and self.end is None
         is_behind = is_behind and offset + len(data) <= FILE_BYTES_MAX
@@ -451,30 +518,40 @@ class RemoteFile(OpenFile):
         """Runs a call that commits the changes so far, except those that the member may run beside it."""
         beside = [order - 1 for order, kind in self.unanswered.items() if kind != "write_behind"]
 
-        def done(call: RemoteCall) -> None:  # a failure is reported by this call
-            self.synced_by = max(self.synced_by, min(beside, default=call.order))
-            self._record()
+        def done(call: RemoteCall) -> None:
+            if call.error is not None and name == "flush" and self.key[0] != SECRETS:
+                self._files.keep_error(self, self._reported(call.error))
+            if call.error is None or (name == "fsync" and not isinstance(call.error, errors.ClusterError)):
+                self.synced_by = max(self.synced_by, min(beside, default=call.order))
+                self._record()
 
         await self.call(name, *arguments, done=done)
 
     async def flush(self, thread: int = 0) -> None:
         # A secret is stored when the process that opened it closes it.
         is_secret = self.inode.table.tree == SECRETS
-        try:
-            if (
-                (self.needs_flush and same_process(thread, self._opener))
-                if is_secret
-                else (self.changed_by > self.synced_by)
-            ):
+        if (
+            (self.needs_flush and same_process(thread, self._opener))
+            if is_secret
+            else (self.changed_by > self.synced_by)
+        ):
+            try:
                 await self._flush("flush")
-        finally:
-            self._raise_late_error()
+            except errors.AspenError as error:
+                raise self.late_error or error from None
+        if self.late_error is not None:  # it stays: exec, exit and dup2 drop the result of their FLUSH
+            raise self.late_error.with_traceback(None)
 
     async def sync(self, data_only: bool) -> None:
+        failure = None
         try:
             await self._flush("fsync", bool(data_only))
-        finally:
-            self._raise_late_error()
+        except errors.AspenError as error:  # a call that is cancelled reports nothing
+            failure = error
+        if failure := self._files.take_error(self) or failure:
+            self.late_error, self._has_failed_write = None, False
+            self._record()
+            raise failure.with_traceback(None)
 
     async def release(self) -> None:
         self._files.remove(self)

@@ -299,6 +299,7 @@ class RemoteTree(Tree):
         return self._entry(await self._change_name("symlink", parent, name, target), parent)
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
+        self._files.before_link(self._inodes.find(ino))
         return self._entry(await self._change_name("link", parent, name, source=self._inodes.find(ino)))
 
     async def unlink(self, parent: int, name: bytes) -> None:
@@ -318,6 +319,8 @@ class RemoteTree(Tree):
     ) -> None:
         source, target = self._inodes.find(parent), self._inodes.find(new_parent)
         moved, replaced = self._child(parent, name), self._child(new_parent, new_name)
+        if moved is not None:
+            self._files.before_link(moved)
         done = partial(self._names_changed, [(source, name), (target, new_name)], [moved, replaced])
         arguments = source, _checked(name), target, _checked(new_name), flags
         await self._remote.call_by_path("rename", *arguments, is_repeatable=False, done=done)

@@ -67,6 +67,7 @@ class Volume:
         self.table = table
         # The inodes with a change that has returned and may not be committed yet.
         self.uncommitted: dict[int, None] = table("files.uncommitted")
+        self.losses = table("files.losses")  # what `aspen status` shows, and `aspen sync` has yet to report
         self.store, self.chunks, self._clock = store, chunks, clock
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
         self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop

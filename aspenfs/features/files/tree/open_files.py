@@ -113,6 +113,8 @@ class OpenFiles:
         two steps.
         """
         inode = await self.content.truncate(ino, size, fence)
+        if not size:
+            self.gate.allow_rename(ino)
         is_member = partial(in_group, caller)
         await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0, is_member=is_member)
         return inode
@@ -151,6 +153,8 @@ class OpenFiles:
 
     def released(self, handle: "OpenInode") -> None:
         self.closed(handle)
+        if self.gate.write_reports:
+            self.gate.write_reports.pop(handle.handle, None)
         ino = handle.ino
         if handle.flags & os.O_ACCMODE == os.O_RDWR:
             self.mappable[ino] -= 1
@@ -351,7 +355,7 @@ class OpenInode(ErrorReportingFile):
         self.check_locks()
         fence, is_member = self.files.volume.fence(self.ino), self.is_member
         await self.gate.enter()
-        self.raise_late_error()
+        self.raise_late_error_in_write()
         await self.files.before_write(self.ino, unprivileged, is_member)
         return fence
 
@@ -365,23 +369,21 @@ class OpenInode(ErrorReportingFile):
 
     async def flush(self, thread: int = 0) -> None:
         self.files.closed(self)
-        try:
-            await self.gate.enter(self.ino)
-            if self.needs_flush:
-                await self._upload()
-            await self.gate.leave(self.ino)
-        finally:  # a loss during the wait counts as reported
-            self.raise_late_error()
+        await self.gate.enter(self.ino)
+        if self.needs_flush:
+            await self._upload()
+        await self.gate.leave(self.ino)
+        self.raise_late_error()
 
     async def _upload(self) -> None:
         """With upload=through, waits until the chunks that this node wrote are in the object store."""
         if (objects := self.files.volume.chunks.replicas.objects) is not None:
             await objects.flush(self.ino)
 
-    async def sync(self, data_only: bool) -> None:
+    async def commit(self) -> None:
         await self.gate.enter(self.ino)
         await self._upload()
-        await super().sync(data_only)
+        await super().commit()
 
     async def release(self) -> None:
         await self.gate.enter(self.ino)

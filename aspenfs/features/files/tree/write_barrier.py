@@ -45,7 +45,9 @@ class WriteBarrier:
         self._write_buffer = WriteBuffer(writer, self._on_failure, mount.invalidate_data)
         self.error_count = 0  # failures of changes that had returned; it numbers them
         self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # by open inode; 0 stands for all
-        self._unreported: dict[int, errors.AspenError] = {}  # by any call; by inode, oldest first
+        self._unsynced: dict[int, errors.AspenError] = {}  # no fsync(2) has reported them; the oldest first
+        self._renamable: set[int] = set()  # of those inodes: see `before_link`
+        self.write_reports: dict[int, int] = volume.table("files.write reports")  # `error_count`, by handle
         self._delegations.on_loss.append(self._on_loss)
         self._uncommitted, self._record = volume.uncommitted, volume.table("files.errors")
         self.reporters: list[OpenFile] = []  # that have reported an error since the last `update_ledger`
@@ -112,19 +114,22 @@ class WriteBarrier:
         if run is None or not (run.is_open and run.is_split):
             await self._delegations.recall(ino)
 
-    async def leave(self, ino: int, *, close_follows: bool = False) -> None:
+    async def leave(self, ino: int, *, close_follows: bool = False, parent: int = 0) -> None:
         """Waits, if the mount options require it, for the commit of a change to an inode or to a name in it.
 
-        `close_follows` means that the caller has yet to close the file, so close(2) can wait instead. Raises
-        Lost, or NoQuorum, after which the change may still take effect.
+        `close_follows` means that the caller has yet to close the file, so close(2) can wait instead.
+        `parent` is another directory that the change has given a name. Raises Lost, or NoQuorum, after which
+        the change may still take effect.
         """
         if self._delegations.is_under_way(ino):
             if self._returns_early(close_follows):
                 self._uncommitted.setdefault(ino, None)
+                if parent:
+                    self._uncommitted.setdefault(parent, None)
                 return
             await self._delegations.wait_committed(ino)
-        if ino in self._uncommitted:
-            self._note_if_committed(ino)
+        if ino in self._uncommitted and ino not in self._write_buffer.runs:
+            self._note_committed()
 
     def _returns_early(self, close_follows: bool) -> bool:
         if self._waits_always:
@@ -164,22 +169,21 @@ class WriteBarrier:
         await self.enter()
         await self._delegations.wait_committed()
         await self._store.committed()
-        for ino in list(self._uncommitted):
-            self._note_if_committed(ino)
+        self._note_committed()
 
     # --- takeover ---
 
-    def _note_if_committed(self, ino: int) -> None:
-        if ino not in self._write_buffer.runs and not self._delegations.is_under_way(ino):
-            del self._uncommitted[ino]
+    def _note_committed(self) -> None:
+        for ino in list(self._uncommitted):
+            if ino not in self._write_buffer.runs and not self._delegations.is_under_way(ino):
+                del self._uncommitted[ino]
 
     def update_ledger(self) -> None:
         """Records which changes are committed by now, and which errors were reported. Call it often.
 
         An error counts as reported only now, when its reply has been sent.
         """
-        for ino in list(self._uncommitted):
-            self._note_if_committed(ino)
+        self._note_committed()
         while self.reporters:
             self._mount.file_changed(self.reporters.pop())
         if self._is_record_old:
@@ -187,7 +191,8 @@ class WriteBarrier:
 
     def _record_errors(self) -> None:
         numbers = {ino: number for ino, (number, _) in self._errors.items()}
-        self._record["errors"] = self.error_count, numbers, tuple(self._unreported)
+        self._record["renamable"] = tuple(self._renamable)
+        self._record["errors"] = self.error_count, numbers, tuple(self._unsynced)
         self._is_record_old = False
 
     def take_over(self) -> None:
@@ -195,49 +200,55 @@ class WriteBarrier:
         whose changes it had not seen committed.
         """
         error = errors.Lost(_INHERITED)
-        self.error_count, numbers, unreported = self._record.get("errors", (0, {}, ()))
+        self.error_count, numbers, unsynced = self._record.get("errors", (0, {}, ()))
         self._errors = {ino: (number, error) for ino, number in numbers.items()}
-        self._unreported = dict.fromkeys(unreported, error)
+        self._unsynced = dict.fromkeys(unsynced, error)
+        self._renamable = set(self._record.get("renamable", ()))
         if lost := list(self._uncommitted):
-            self.error_count += 1
-            for ino in [0] if self._delegations.nowsync else lost:
-                self._errors[ino] = self.error_count, error
-            self._note_unreported(lost, error)
+            self._note_error(error, lost, [0] if self._delegations.nowsync else lost)
             self._uncommitted.clear()
 
     # --- errors of changes that have returned ---
 
     def _on_failure(self, ino: int, error: errors.AspenError) -> None:
-        self.error_count += 1
-        self._errors[ino] = self.error_count, error
-        self._note_unreported([ino] if ino else [], error)
-
-    def _note_unreported(self, inodes: list[int], error: errors.AspenError) -> None:
-        unreported = self._unreported | dict.fromkeys(inodes, error)
-        self._unreported = dict(list(unreported.items())[-LOST_INODES_MAX:])
-        self._record_errors()
+        self._volume.losses["failed write"] = str(error)
+        self._note_error(error, [ino], [ino])
 
     def _on_loss(self, loss: EpochEnd) -> None:
-        self._write_buffer.drop_all()  # their bytes would land after a gap
-        self._on_failure(0, loss.error)
         keys = (event.key for event in loss.events if event.key.startswith(layout.INODE_PREFIX))
-        inodes = [int.from_bytes(key[3:], "big") for key in keys]
+        inodes = [*self._write_buffer.runs, *(int.from_bytes(key[3:], "big") for key in keys)]
+        self._write_buffer.drop_all()  # their bytes would land after a gap
         if not self._delegations.nowsync:  # the other changes belong to calls that are still waiting
-            inodes = list(filter(self._is_open, inodes))
-        self._note_unreported(inodes, loss.error)
+            inodes = [ino for ino in inodes if ino in self._uncommitted or self._is_open(ino)]
+        self._note_error(loss.error, inodes, [0])
+
+    def _note_error(self, error: errors.AspenError, lost: list[int], reporting: list[int]) -> None:
+        """Records a loss on the inodes `lost`, which the open descriptors of `reporting` report too."""
+        self.error_count += 1
+        self._errors |= dict.fromkeys(reporting, (self.error_count, error))
+        unsynced = self._unsynced | dict.fromkeys(lost, error)
+        self._unsynced = dict(list(unsynced.items())[-LOST_INODES_MAX:])
+        self._renamable = self._renamable.intersection(self._unsynced).difference(lost)
+        self._record_errors()
 
     def before_link(self, ino: int) -> None:
-        """Raises the error of a lost change to this inode if no call has reported it yet. A program that
-        writes a temporary file and then gives it its name would otherwise replace a good file with an
+        """Raises the error of a lost change to this inode once, unless `allow_rename` was called. A program
+        that writes a temporary file and then gives it its name would otherwise replace a good file with an
         incomplete one.
         """
-        if error := self._unreported.pop(ino, None):
+        if ino in self._unsynced and ino not in self._renamable:
+            self.allow_rename(ino)
+            raise self._unsynced[ino].with_traceback(None)
+
+    def allow_rename(self, ino: int) -> None:
+        """Records that a program has received the inode's error, or has emptied the file."""
+        if ino in self._unsynced:
+            self._renamable.add(ino)
             self._is_record_old = True
-            raise error.with_traceback(None)
 
     def before_rename(self, parent: int, name: bytes) -> None:
         """Runs the check of `before_link` on the inode that is about to be renamed."""
-        if self._unreported and (row := self._store.get(layout.dirent_key(parent, name))):
+        if self._unsynced and (row := self._store.get(layout.dirent_key(parent, name))):
             self.before_link(layout.DIRENT.unpack(row.value)[0])
 
     def find_error(self, ino: int, since: int) -> errors.AspenError | None:
@@ -250,18 +261,14 @@ class WriteBarrier:
                 return error.with_traceback(None)
         return None
 
-    def take_error(self, ino: int, since: int, *, syncs: bool) -> errors.AspenError | None:
-        """Returns the error of `find_error`, which then counts as reported.
-
-        With `syncs` it also returns an earlier unreported loss on the inode, because programs open a
-        directory after a rename in order to sync it.
+    def take_error(self, ino: int, since: int) -> errors.AspenError | None:
+        """Returns the error for fsync(2): that of `find_error`, or an earlier one of the inode that no
+        fsync(2) has reported. Programs open a file or directory just to sync it.
         """
-        self._is_record_old |= ino in self._unreported
-        if syncs and ino in self._unreported:
-            return self._unreported.pop(ino).with_traceback(None)
-        if error := self.find_error(ino, since):
-            self._unreported.pop(ino, None)
-        return error
+        if error := self._unsynced.pop(ino, None):
+            self._is_record_old = True
+            return error.with_traceback(None)
+        return self.find_error(ino, since)
 
     def forget(self, ino: int) -> None:
         """Drops the write statistics and stored error of an inode that is no longer open."""
@@ -272,39 +279,56 @@ class WriteBarrier:
 
 class ErrorReportingFile(OpenFile):
     """An open file or directory that reports the errors of changes that failed after their call had
-    returned.
+    returned. `errors_seen` is the gate's `error_count` at the open or the last fsync(2).
     """
 
-    __slots__ = ("_has_failed_write", "errors_seen", "gate", "ino")
+    __slots__ = ("_has_failed_write", "_reported", "errors_seen", "gate", "ino")
 
     def __init__(self, gate: WriteBarrier, ino: int) -> None:
         self.gate, self.ino, self.errors_seen = gate, ino, gate.error_count
-        self._has_failed_write = False
+        self._has_failed_write, self._reported = False, 0
 
     def describe(self) -> Any:
         return self.errors_seen
 
-    def raise_late_error(self, *, syncs: bool = False) -> None:
-        gate, since = self.gate, self.errors_seen
-        if syncs or since != gate.error_count:
-            self.errors_seen, self._has_failed_write = gate.error_count, False
-            if error := gate.take_error(self.ino, since, syncs=syncs):
-                gate.reporters.append(self)
-                raise error
+    def _late_error(self) -> errors.AspenError | None:
+        gate = self.gate
+        if self.errors_seen == gate.error_count:
+            return None
+        reported = self._reported or gate.write_reports.get(self.handle, 0)
+        return gate.find_error(self.ino, max(self.errors_seen, reported))
+
+    def raise_late_error(self) -> None:
+        """Raises an error for close(2), and keeps it: a FLUSH also comes from exec, exit and dup2, which drop
+        its result.
+        """
+        if error := self._late_error():
+            raise error
 
     def raise_late_error_in_write(self) -> None:
-        """The first write that fails leaves the error for the next call too. The kernel may have split a
-        write(2), and then returns a short count in place of the error.
+        """Raises an error in two writes, and then leaves it to fsync(2) alone. One is not enough: the kernel
+        may have split a write(2), and then returns a short count in place of the error.
         """
-        if self.errors_seen == self.gate.error_count:
-            return
-        if not self._has_failed_write and (error := self.gate.find_error(self.ino, self.errors_seen)):
-            self._has_failed_write = True
+        if error := self._late_error():
+            if self._has_failed_write:
+                self._reported = self.gate.error_count
+                self.gate.allow_rename(self.ino)
+                if self.handle:
+                    self.gate.write_reports[self.handle] = self._reported
+            self._has_failed_write = not self._has_failed_write
             raise error
-        self.raise_late_error()
+
+    async def commit(self) -> None:
+        """Waits for what fsync(2) promises."""
+        await self.gate.sync()
 
     async def sync(self, data_only: bool) -> None:
+        gate, failure = self.gate, None
         try:
-            await self.gate.sync()
-        finally:  # a loss during the wait counts as reported
-            self.raise_late_error(syncs=True)
+            await self.commit()
+        except errors.AspenError as error:  # a call that is cancelled reports nothing
+            failure = error
+        since, self.errors_seen, self._has_failed_write = self.errors_seen, gate.error_count, False
+        if failure := gate.take_error(self.ino, since) or failure:
+            gate.reporters.append(self)
+            raise failure

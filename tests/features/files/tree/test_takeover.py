@@ -33,3 +33,30 @@ def test_a_directory_that_was_open_in_a_crash_reports_the_loss_of_a_closed_file_
         await sync_after(daemons.restart)
 
     trio.run(main)
+
+
+def test_a_successor_knows_which_calls_have_yet_to_report_a_loss():
+    setup = Setup()
+
+    def make(mount):
+        volume = Volume(setup.store, setup.volume.chunks, setup.clock, table=mount.table)
+        return FilesTree(volume, setup.tree.usage, mount)
+
+    async def main():
+        await setup.volume.format()
+        daemons = Successors(make)
+        fh = await daemons.create("log", b"lost")
+        daemons.fs.inodes.trees[1].volume.uncommitted[daemons.fs.file(fh).ino] = None
+        daemons.crash()
+        for _ in range(2):
+            with pytest.raises(errors.Lost):
+                await daemons.write(fh, b"refused")
+        daemons.fs.inodes.trees[1].gate.update_ledger()
+        daemons.restart()
+        await daemons.write(fh, b"stored")
+        await daemons.rename("log", "log.1")
+        for each in (await daemons.open("log.1"), fh):
+            with pytest.raises(errors.Lost):
+                await daemons.fs.file(each).sync(False)
+
+    trio.run(main)
