@@ -190,11 +190,12 @@ def publish(
     if not all("=" in pair for pair in pairs):
         raise click.UsageError("--header takes NAME=VALUE")
     headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
-    identity, done, skipped = os.fsencode(producer) if producer else os.urandom(16), 0, 0
+    done = skipped = 0
     form = input.MessageFormat(os.fsencode(key), os.fsencode(separator), headers)
     try:
         with failures(), settings.client() as client:
             link = TopicClient(client, name, note=messages.note)
+            identity = os.fsencode(producer) if producer else client.number_messages(0)[0]
             link.call("show")  # a wrong name is reported before any input is read
             for records in _input(texts, file, null=null, is_text=is_text, has_keys=bool(separator)):
                 for batch in model.batches(form.messages(records)):

@@ -34,6 +34,7 @@ from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock, Entropy
 
 LEVEL: Final = 2  # release 0.1.0 has no sequencer, and does not know that these rows name chunks
+_FINGERPRINTS_LEVEL: Final = 5  # an older leader takes no `caller`
 _UPLOAD_MS: Final = 3_600_000  # an upload that no message names is kept for so long
 _PRODUCER_BYTES_MAX: Final = 256
 _ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")
@@ -48,6 +49,7 @@ class Topics(TopicCatalog):
         self.sequencer = Sequencer(store, chunks, clock, host)
         self.batching_client = BatchingClient(store.node_id, self.sequencer, clock, entropy, host)
         self._consumers = LongPolls(self, self.batching_client, self.sequencer.waitlist, clock)
+        self._idle_producers: list[tuple[bytes, int]] = []
 
     async def _require(self, topic: str) -> None:
         """Raises NotFound if the topic does not exist. It writes nothing, so a cluster without topics gets no
@@ -132,13 +134,23 @@ class Topics(TopicCatalog):
         return (await self.publish_counted(topic, messages, producer, sequence))[0]
 
     async def publish_counted(
-        self, topic: str, messages: Sequence[TopicMessage], producer: bytes, sequence: int
+        self,
+        topic: str,
+        messages: Sequence[TopicMessage],
+        producer: bytes,
+        sequence: int,
+        caller: bytes | None = None,
     ) -> tuple[Sequence[tuple[int, int] | None], int]:
-        """Publishes like `publish`, and also returns how many of the first messages were duplicates."""
+        """Publishes like `publish`, and also returns how many of the first messages were duplicates.
+
+        A producer that a user has named needs `caller`, a short id of the sender. Then a duplicate's number
+        must have been stored, by that caller or with the same content. Raises Stale otherwise.
+        """
         size = _check_batch(messages, producer, sequence)
         if size > model.INLINE_BYTES_MAX:
             messages = [await self._by_chunk(topic, message) for message in messages]
-        places, repeated = await self._ask("publish", topic, messages, producer, sequence, size=size)
+        numbering = self._numbering(producer, sequence, caller)
+        places, repeated = await self._ask("publish", topic, messages, *numbering, size=size)
         return places, repeated
 
     def start_publish(
@@ -148,6 +160,7 @@ class Topics(TopicCatalog):
         messages: Sequence[TopicMessage],
         producer: bytes = b"",
         sequence: int = 0,
+        caller: bytes | None = None,
     ) -> bool:
         """Starts `publish_counted` without a task; `done` gets the outcome.
 
@@ -156,8 +169,23 @@ class Topics(TopicCatalog):
         size = _check_batch(messages, producer, sequence)
         if size > model.INLINE_BYTES_MAX or self.store.get(rows.topic_key(topic)) is None:
             return False
-        self.batching_client.post(("publish", topic, messages, producer, sequence), size, done)
+        numbering = self._numbering(producer, sequence, caller)
+        self.batching_client.post(("publish", topic, messages, *numbering), size, done)
         return True
+
+    def _numbering(self, producer: bytes, sequence: int, caller: bytes | None) -> tuple[Any, ...]:
+        if not producer or caller is None:
+            return producer, sequence
+        is_understood = self.store.level >= _FINGERPRINTS_LEVEL or self.store.is_only_member
+        return (producer, sequence, caller) if is_understood else (producer, sequence)
+
+    def borrow_producer(self) -> tuple[bytes, int]:
+        """Returns a producer that nobody else uses, and its next number."""
+        return self._idle_producers.pop() if self._idle_producers else (self._entropy.random_bytes(16), 0)
+
+    def return_producer(self, producer: bytes, sequence: int) -> None:
+        """Offers a borrowed producer for reuse from `sequence` on, because each new one costs a row."""
+        self._idle_producers.append((producer, sequence))
 
     async def _by_chunk(self, topic: str, message: TopicMessage) -> TopicMessage:
         if len(message.payload) <= model.INLINE_BYTES_MAX:

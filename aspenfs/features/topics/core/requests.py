@@ -21,6 +21,7 @@ from aspenfs.features.topics.core.model import (
     TopicState,
 )
 from aspenfs.features.topics.core.pending_txn import PendingTxn
+from aspenfs.features.topics.core.producers import Producer
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import prefix_end
 
@@ -60,24 +61,23 @@ def delete(draft: PendingTxn, name: str) -> None:
 
 
 def publish(
-    draft: PendingTxn, name: str, messages: Sequence[Any], producer: bytes, sequence: int
+    draft: PendingTxn,
+    name: str,
+    messages: Sequence[Any],
+    producer: bytes,
+    sequence: int,
+    caller: bytes | None = None,
 ) -> tuple[list[Any], int]:
     topic = _topic(draft, name)
     draft.published.add(name)
     if not producer:
         return _append(draft, topic, messages), 0
-    day = draft.now_ms // rows.DAY_MS
-    today, yesterday = (
-        rows.PRODUCER + pack_u64(one) + pack_u64(topic.id) + producer for one in (day + 1, day)
-    )
-    row = draft.get(today) or draft.get(yesterday)
-    begin, known = rows.unpack(row) if row else (0, ())
-    repeated = range(sequence, min(begin + len(known), sequence + len(messages)))
-    places = [known[one - begin] if one >= begin else None for one in repeated]
-    if len(places) < len(messages):
-        places += _append(draft, topic, messages[len(places) :])
-        draft.set(today, rows.pack(sequence, places))
-    return places, len(repeated)
+    known = Producer(draft, topic.id, producer, caller)
+    places = known.repeated(sequence, messages)
+    if (repeated := len(places)) < len(messages):
+        places += _append(draft, topic, messages[repeated:])
+        known.record(sequence, messages, places)
+    return places, repeated
 
 
 def _append(draft: PendingTxn, topic: TopicState, fields: Sequence[Any]) -> list[tuple[int, int]]:

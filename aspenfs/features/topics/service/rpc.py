@@ -69,12 +69,15 @@ class _Methods:
         for described in [self._topics.describe_group(topic, name) for name in names]:
             await call.item(described)
 
-    async def publish(self, topic: str, messages: Any, producer: bytes = b"", sequence: int = 0) -> Any:
+    async def publish(
+        self, call: Call, topic: str, messages: Any, producer: bytes = b"", sequence: int = 0
+    ) -> Any:
         try:
             batch = [TopicMessage(**fields) for fields in messages]
         except TypeError:
             raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
-        return _published(await self._topics.publish_counted(topic, batch, producer, sequence))
+        caller = _caller(producer, call.client) if producer else None
+        return _published(await self._topics.publish_counted(topic, batch, producer, sequence, caller))
 
     def start_publish(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
         """Starts a publish without a task. Returns False to leave the request to `publish`, which also
@@ -87,7 +90,7 @@ class _Methods:
         try:
             batch = [TopicMessage(**fields) for fields in params["messages"]]
             return type(params["topic"]) is str and self._topics.start_publish(
-                answer, **{**params, "messages": batch}
+                answer, caller=_caller(params.get("producer"), client), **{**params, "messages": batch}
             )
         except (KeyError, TypeError, errors.AspenError):
             return False
@@ -139,6 +142,13 @@ class _Methods:
         await self._store.barrier()
         async for part in self._topics.parts(upload):
             await call.item(part)
+
+
+def _caller(producer: object, client: bytes) -> bytes | None:
+    """Returns the `caller` of a publish: none if the client's own id is the producer. All sockets are one
+    caller, because the users' socket puts the uid before each name.
+    """
+    return None if isinstance(producer, bytes) and producer.endswith(client) else b""
 
 
 def _published(result: tuple[Any, int]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import model
+from aspenfs.features.topics.tree.publisher import FilePublisher
 from aspenfs.limits import MIB
 from aspenfs.seams import Clock
 from aspenfs.vfs.buffer import Buffer, BufferedFile
@@ -40,7 +41,7 @@ class UnpublishedBudget:
 class MessageDraft:
     def __init__(self, serial: int, owner: tuple[int, int], budget: UnpublishedBudget, clock: Clock) -> None:
         self.serial, self.owner, self._clock = serial, owner, clock
-        self.buffer = budget.new_buffer()
+        self.buffer, self.publisher = budget.new_buffer(), FilePublisher()
         self._is_gone = self.is_lost = False
         self.written_ns = clock.time_ns()
 

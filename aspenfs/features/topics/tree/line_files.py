@@ -9,13 +9,14 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import model, text_encoding
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.tree.drafts import UnpublishedBudget
 from aspenfs.features.topics.tree.layout import TopicPath, TopicPathKind
+from aspenfs.features.topics.tree.publisher import FailedWrite, FilePublisher
 from aspenfs.limits import MIB
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
@@ -44,7 +45,9 @@ class LineFile(OpenFile):
         changed: Callable[[OpenFile], None],
         *,
         is_begun: bool = False,
+        failed: Sequence[Any] = (),
     ) -> None:
+        self._publisher = FilePublisher(FailedWrite(*failed) if failed else None)
         self._topics, self._place, self._pid = topics, place, pid
         self._unfinished = budget.new_buffer()
         # The lines of `publish` may begin with any bytes.
@@ -52,10 +55,10 @@ class LineFile(OpenFile):
         self._recoder: text_encoding.Recoder | None = None
         self._changed, self._is_writing, self._is_written = changed, False, False
 
-    def describe(self) -> tuple[int, bool] | None:
+    def describe(self) -> tuple[Any, ...] | None:
         if self._is_writing or self._unfinished or not self._unfinished.is_whole or self._recoder:
             return None
-        return self._pid, not self._may_be_marked
+        return self._pid, not self._may_be_marked, *(self._publisher.failed or ())
 
     async def read(self, offset: int, size: int) -> bytes:
         return b""
@@ -103,10 +106,10 @@ class LineFile(OpenFile):
         return lines
 
     async def _publish(self, lines: Sequence[bytes]) -> None:
-        is_keyed = self._place.kind is TopicPathKind.PUBLISH_KEYED
-        for batch in model.batches(_keyed(lines) if is_keyed else map(model.TopicMessage, lines)):
-            self._place.find(self._topics)
-            await self._topics.publish(self._place.topic, batch)
+        topics, place = self._topics, self._place
+        is_keyed = place.kind is TopicPathKind.PUBLISH_KEYED
+        messages = _keyed(lines) if is_keyed else list(map(model.TopicMessage, lines))
+        await self._publisher.publish(topics, place.topic, messages, lambda: place.find(topics))
 
     async def _decide(self, lines: Sequence[bytes]) -> None:
         topics, place, refused = self._topics, self._place, []
@@ -135,6 +138,10 @@ class LineFile(OpenFile):
         """
         if self._unfinished and self._unfinished.is_whole and same_process(thread, self._pid):
             raise errors.InvalidArgument("the last line has no newline, and does not count")
+
+    async def sync(self, data_only: bool) -> None:
+        """Raises the error that has cost the beginning of a line."""
+        self._unfinished.check()
 
     async def release(self) -> None:
         self._unfinished.resize(0)

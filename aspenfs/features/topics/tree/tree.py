@@ -288,7 +288,8 @@ class TopicsTree(Tree):
         self._admit(target, caller)
         draft = self._drafts.named(source.topic_id, name)
         draft.check()
-        await self.topics.publish(target.topic, [TopicMessage(draft.buffer.whole_for_rename())])
+        message = TopicMessage(draft.buffer.whole_for_rename())
+        await draft.publisher.publish(self.topics, target.topic, [message])
         self._drafts.remove(source.topic_id, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
@@ -327,8 +328,8 @@ class TopicsTree(Tree):
             case TopicPathKind.MESSAGE:
                 place.find(self.topics)
                 return PayloadFile(self.topics, self._chunks, self._message(place))
-        (pid, is_begun), changed = description, self._resources.mount.file_changed
-        return LineFile(self.topics, place, self._budget, pid, changed, is_begun=is_begun)
+        (pid, is_begun, *failed), changed = description, self._resources.mount.file_changed
+        return LineFile(self.topics, place, self._budget, pid, changed, is_begun=is_begun, failed=failed)
 
 
 def _check_writable(place: TopicPath) -> None:

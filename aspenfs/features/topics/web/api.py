@@ -13,12 +13,13 @@ from typing import Any, Final
 from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation
+from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation
 from aspenfs.features.secrets.core.router import SecretsCore
 from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
 from aspenfs.features.topics.core import model
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import MessageDelivery, TopicMessage, check_number
+from aspenfs.features.topics.core.producers import short_hash
 from aspenfs.limits import KIB
 from aspenfs.text import from_json_bytes, json_bytes
 
@@ -53,13 +54,13 @@ async def _answer(topics: Topics, exchange: ApiExchange) -> None:
         await _receive(topics, topic, group, exchange, permit)
         return
     if action == "publish":
-        result = await _publish(topics, topic, fields)
+        result = await _publish(topics, topic, fields, permit.authorizer.identity)
     else:
         result = {"refused": await getattr(topics, action)(topic, group, **{"ids": None, **fields})}
     await exchange.write(encode(result) + b"\n")
 
 
-async def _publish(topics: Topics, topic: str, fields: JSON) -> JSON:
+async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIdentity) -> JSON:
     messages = fields.get("messages")
     if not isinstance(messages, list) or not messages:
         raise errors.InvalidArgument('messages must be a list, such as [{"payload": "hello"}]')
@@ -68,8 +69,10 @@ async def _publish(topics: Topics, topic: str, fields: JSON) -> JSON:
     producer = _bytes({"producer": "", **fields}, "producer")
     if bool(producer) != ("sequence" in fields):
         raise errors.InvalidArgument("producer and sequence go together: give both or neither")
+    # A token inherits the entity of its maker, so two services may differ in their policies only.
+    caller = short_hash(identity.entity or identity.token or identity.shown, sorted(identity.policies))
     places, repeated = await topics.publish_counted(
-        topic, list(map(_message, messages)), producer, fields.get("sequence", 0)
+        topic, list(map(_message, messages)), producer, fields.get("sequence", 0), caller
     )
     return {
         "places": [place and {"partition": place[0], "offset": place[1]} for place in places],

@@ -285,3 +285,17 @@ async def test_waits_and_streams_have_their_own_bounds_and_no_request_slot(world
     await streams[0].stream.aclose()
     await until(lambda: world.stream.guest_count == 15)
     assert (await world.ask(world.root, GROUP + "receive", {}))[0] == 200
+
+
+@in_world
+async def test_another_token_may_repeat_a_message_but_its_own_is_not_dropped(world):
+    other = await world.token(update="topics/t/*")
+    for token, payload, outcome in (
+        (world.worker, "a", (200, 0)),
+        (world.worker, "a, with a later time", (200, 1)),
+        (other, "a", (200, 1)),
+        (other, "b", (412, None)),
+    ):
+        batch = {"messages": [{"payload": payload}], "producer": "p", "sequence": 0}
+        status, answer = await world.ask(token, PUBLISH, batch)
+        assert (status, answer.get("repeated")) == outcome

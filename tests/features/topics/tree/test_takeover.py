@@ -6,6 +6,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.tree.tree import TopicsTree
@@ -76,3 +77,36 @@ async def test_a_publisher_goes_on_unless_a_line_could_be_cut_or_repeated(node: 
             await at.write(fh, b"2\n")
     await at.write(unused, b"3\n")
     assert payloads(topics) == [b"1", b"2", b"3"]
+
+
+@alone
+async def test_a_failed_write_or_rename_counts_once_when_it_is_repeated(node: Node, topics: Topics) -> None:
+    async def fail(call, is_committed=True):
+        async def time_out(*request):
+            if is_committed:
+                await Topics.publish(topics, *request)
+            raise errors.NoQuorum
+
+        with patch.object(topics, "publish", time_out), pytest.raises(errors.NoQuorum):
+            await call
+
+    at = await mounted(node)
+    fh, other = [await at.open("t/publish", os.O_WRONLY) for _ in range(2)]
+    await fail(at.write(fh, b"a\n"))
+    at.restart()
+    await at.write(fh, b"a\nb\n")
+    await at.write(fh, b"b\n")
+    await fail(at.write(fh, b"c\n"))
+    await at.write(fh, b"d\n")
+    await fail(at.write(fh, b"f\n"), is_committed=False)
+    await at.write(other, b"e\n")
+    await at.write(fh, b"f\n")
+    await at.create("t/tmp/x", b"g")
+    await fail(at.rename("t/tmp/x", "t/new/x"))
+    await at.rename("t/tmp/x", "t/new/x")
+    assert b"".join(payloads(topics)) == b"abbcdefg"
+    assert len(list(rows.under(node.store, rows.PRODUCER))) == 2
+    await at.write(fh, b"half")
+    await fail(at.write(fh, b"\n"), is_committed=False)
+    with pytest.raises(errors.NoQuorum):
+        await at.fs.handles[fh].target.sync(False)

@@ -1,0 +1,104 @@
+"""Decides which messages of a producer are repetitions, and records the new ones.
+
+A producer's row has the numbers and places of its last batch. That suffices for a producer that aspenfs
+numbers itself. One that a user names may send numbers out of order, or share its name with another caller. So
+each of its messages leaves a fingerprint: hashes of the caller and of the content. Older releases ignore
+these further rows, and remove them when they expire.
+"""
+
+from collections.abc import Sequence
+from hashlib import blake2s
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.pending_txn import PendingTxn
+from aspenfs.kv.keys import pack_u64
+
+_HASH_BYTES: Final = 6
+_BLOCK: Final = 128  # numbers whose fingerprints share a row; a largest batch writes 9 rows
+_FINGERPRINTS, _RUN = pack_u64(0) + b"f", pack_u64(0) + b"r"  # no topic has the id 0
+
+
+def short_hash(*fields: Any) -> bytes:
+    """Returns the hash by which a fingerprint names a caller or a message."""
+    return blake2s(rows.pack(*fields), digest_size=_HASH_BYTES).digest()
+
+
+class _Run(NamedTuple):
+    """What is known of a producer's numbers without fingerprints, and so after these have expired."""
+
+    unchecked_end: int  # numbers below it were published without fingerprints
+    first: int  # `caller` has stored every number from this one, up to `end`
+    end: int
+    caller: bytes | None
+
+
+class Producer:
+    """One producer of one topic, during one request. Without a `caller` it keeps no fingerprints."""
+
+    def __init__(self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
+        self._draft, self._id, self._caller = draft, pack_u64(topic_id) + name, caller
+        self._begin, self._places = self._get(self._id) or (0, ())
+        self._end = self._begin + len(self._places)
+        self._run = _Run(self._end, self._end, self._end, None)
+        if caller is not None and (run := self._get(_RUN + self._id)) and _Run(*run).end == self._end:
+            self._run = _Run(*run)
+
+    def repeated(self, sequence: int, messages: Sequence[Any]) -> list[Any]:
+        """Returns the places of the first messages, as far as they are stored already; None for those before
+        the last batch. Raises Stale if a message is neither new nor a repetition.
+        """
+        numbers, run = range(sequence, min(self._end, sequence + len(messages))), self._run
+        if self._caller is not None:
+            doubtful_end = min(numbers.stop, run.first) if run.caller == self._caller else numbers.stop
+            for block, some in groupby(range(max(sequence, run.unchecked_end), doubtful_end), self._block):
+                known = {slot: hashes for slot, *hashes in self._get(block)}
+                for number in some:
+                    self._check(number, messages[number - sequence], *known.get(number % _BLOCK, ()))
+        return [self._places[one - self._begin] if one >= self._begin else None for one in numbers]
+
+    def _check(self, number: int, message: Any, caller: bytes | None = None, content: bytes = b"") -> None:
+        if caller is None:
+            raise errors.Stale(
+                f"this producer is at number {self._end - 1}, and number {number} was not stored in the last "
+                f"24 hours; to publish the message, give it a number from {self._end} on"
+            )
+        if caller != self._caller and content != self._content(message):
+            raise errors.Stale(
+                f"another caller has stored a different message as number {number} of this producer: "
+                "give each producer a name of its own"
+            )
+
+    def record(self, sequence: int, messages: Sequence[Any], places: Sequence[Any]) -> None:
+        """Records a batch that ends in new messages."""
+        self._set(self._id, sequence, places)
+        if self._caller is None:
+            return
+        numbers, run = range(max(sequence, self._end), sequence + len(messages)), self._run
+        if sequence > self._end or run.caller != self._caller:
+            run = run._replace(first=numbers.start, caller=self._caller)
+        self._set(_RUN + self._id, *run._replace(end=numbers.stop))
+        for block, some in groupby(numbers, self._block):
+            added = [(one % _BLOCK, self._caller, self._content(messages[one - sequence])) for one in some]
+            self._set(block, *self._get(block), *added)
+
+    def _content(self, message: Any) -> bytes:
+        payload, key, headers, upload = message
+        # Each attempt uploads a large payload under a new id.
+        chunks = rows.digests(self._draft.get(rows.UPLOAD + upload) or b"") if upload else []
+        return short_hash(payload, key, sorted(headers.items()), chunks)
+
+    def _block(self, number: int) -> bytes:
+        return _FINGERPRINTS + pack_u64(number // _BLOCK) + self._id
+
+    def _get(self, name: bytes) -> tuple[Any, ...]:
+        row = self._draft.get(self._key(name)) or self._draft.get(self._key(name, days_ago=1))
+        return rows.unpack(row) if row else ()
+
+    def _set(self, name: bytes, *fields: Any) -> None:
+        self._draft.set(self._key(name), rows.pack(*fields))
+
+    def _key(self, name: bytes, days_ago: int = 0) -> bytes:
+        return rows.PRODUCER + pack_u64(self._draft.now_ms // rows.DAY_MS + 1 - days_ago) + name

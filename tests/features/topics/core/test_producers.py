@@ -1,0 +1,69 @@
+"""Which messages of a named producer count as repetitions."""
+
+import random
+from unittest.mock import patch
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage, batches
+from tests.features.topics.core.test_api import alone
+
+
+async def repeated(topics, sequence, *payloads, caller=b"shop"):
+    return (await topics.publish_counted("t", list(map(TopicMessage, payloads)), b"p", sequence, caller))[1]
+
+
+@alone
+async def test_a_number_is_a_repetition_if_its_caller_or_its_content_was_stored(node, topics):
+    await topics.create("t")
+    rng, stored, end, outcomes = random.Random(1), {}, 0, set()
+    for _ in range(1500):
+        first = rng.choice([end, end + 2, max(0, end - 2), rng.randint(0, end)])
+        caller, payloads = rng.choice([b"a", b"a", b"b"]), rng.choices([b"x", b"y"], k=rng.randint(1, 4))
+        sent = {number: {caller, payload} for number, payload in enumerate(payloads, first)}
+        old = [bool(one & stored.get(number, set())) for number, one in sent.items() if number < end]
+        outcomes.add((any(old), all(old)))
+        if all(old):
+            assert await repeated(topics, first, *payloads, caller=caller) == len(old)
+            stored, end = sent | stored, max(end, first + len(sent))
+        else:
+            with pytest.raises(errors.Stale):
+                await repeated(topics, first, *payloads, caller=caller)
+        assert topics.describe("t")["messages"] == len(stored)
+    assert len(outcomes) == 4
+
+
+@alone
+async def test_the_largest_batch_and_an_uploaded_payload_are_recognised_by_content(node, topics):
+    await topics.create("t", 100)
+    largest = [one.payload for one in next(batches([TopicMessage(bytes(873))] * 1000))]
+    for first, payloads in (127, largest), (2000, [b"a" * (INLINE_BYTES_MAX + 1)]):
+        assert await repeated(topics, first, *payloads) == 0
+        assert await repeated(topics, first, *payloads, caller=b"other") == len(payloads)
+    with pytest.raises(errors.Stale, match="another caller"):
+        await repeated(topics, 2000, b"b" * (INLINE_BYTES_MAX + 1), caller=b"other")
+
+
+@alone
+async def test_a_retry_is_recognised_across_the_upgrade(node, topics):
+    await topics.create("t")
+    await repeated(topics, 0, b"a")
+    with patch.multiple(type(node.store), level=4, is_only_member=False):  # an older release has joined
+        await repeated(topics, 1, b"b")
+    assert await repeated(topics, 1, b"unchecked", caller=b"other") == 1
+    await repeated(topics, 3, b"d")
+    assert await repeated(topics, 0, b"a", b"b", caller=b"next login") == 2
+    with pytest.raises(errors.Stale, match="number 2 was not stored"):
+        await repeated(topics, 2, b"c")
+
+
+@alone
+async def test_a_growing_input_can_be_published_daily_and_leaves_no_rows(node, topics):
+    await topics.create("t")
+    for day in range(4):
+        assert await repeated(topics, 0, *[b""] * 200 * (day + 1)) == 200 * day
+        await node.after(rows.DAY_MS)
+    await node.after(rows.DAY_MS)
+    assert not list(rows.under(node.store, rows.PRODUCER))
