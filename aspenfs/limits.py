@@ -90,6 +90,7 @@ COMPACT_EFFECTS_MAX = 10_000  # effects after which that entry compacts no furth
 LEASE_EXPIRE_MAX = 1_000  # leases expired by one log entry; the next entry takes the rest
 TXN_DELETED_KEYS_MAX = 10_000  # keys that the range deletions of one transaction may remove
 DEDUP_REVISIONS = 100_000  # log entries for which a client's last result is kept
+DEDUP_S = 3_600  # and the time for which it is kept; a client repeats a write for half as long at most
 DEDUP_RESULT_BYTES_MAX = 64 * KIB  # size of such a result; a larger one is refused
 LEASE_RETURN_MS = 3_000  # minimum life of a user's lease after an outage, so its holder can reconnect
 LEASE_OUTAGES_MAX = 64  # outages that a node remembers in order to extend leases by their length

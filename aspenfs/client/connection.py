@@ -4,10 +4,12 @@ It reconnects after a restart of the daemon, repeats requests, and resumes listi
 import click, trio or lmdb, because `aspen kv get` has to start in a tenth of a second.
 
 Each write carries the client's id and a sequence number, so it can be resent if its response was lost: the
-store applies it once and returns the original result.
+store applies it once and returns the original result. The store forgets that number in the end, so a late
+repetition is not sent.
 """
 
 import contextlib
+import errno
 import itertools
 import math
 import os
@@ -21,13 +23,16 @@ from typing import Any, NamedTuple, TypeVar
 from aspenfs import errors
 from aspenfs.control import protocol
 from aspenfs.host.paths import StateDirectory
+from aspenfs.limits import DEDUP_S
 
 TIMEOUT_SECONDS = 30.0
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
+_UNREPEATABLE = frozenset({"hook.replay", "leader.transfer"})  # a repetition would act again
 _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
 _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
 _WENT_AWAY = "the daemon went away before it answered: ask again"
+UNSETTLED = "the daemon went away before it answered; what was asked for may or may not have been done"
 # Errors after which the same request may succeed.
 TRANSIENT = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed, errors.NoSpace)
 # Errors that pass without an operator, when a leader is elected or a daemon is back.
@@ -77,6 +82,10 @@ class _Lost(Exception):
     """The connection ended before the answer did."""
 
 
+class _Unread(_Lost):
+    """The connection ended before the daemon had read the request."""
+
+
 class Cancelled(Exception):
     """`ControlClient.cancel` has ended the request."""
 
@@ -115,6 +124,7 @@ class ControlClient:
         self._numbers, self._sequences = itertools.count(1), itertools.count(1)
         self._socket: socket.socket | None = None
         self._changes = False  # whether a request that changes something was sent
+        self._unsettled: tuple[object, float] = None, 0.0  # the last write without a result, and its start
         self.greeting: protocol.Message = {}
         self.interruption = ""
         self._failure_count = 0  # of attempts to watch, since the last one that lasted
@@ -146,8 +156,17 @@ class ControlClient:
 
     def call(self, method: str, **params: Any) -> ControlResponse:
         """Sends a request, and returns its result and streamed items. Resends it if the connection is lost,
-        until the timeout.
+        until the timeout, unless it could take effect twice.
         """
+        if method == "ticket.create":
+            params.setdefault("seed", os.urandom(32))  # the same seed gives the same ticket
+        return self._call(method, params, is_repeatable=method not in _UNREPEATABLE)
+
+    def call_once(self, method: str, **params: Any) -> ControlResponse:
+        """Sends a request like `call`, but raises Unreachable(UNSETTLED) if a lost daemon may have run it."""
+        return self._call(method, params, is_repeatable=False)
+
+    def _call(self, method: str, params: dict[str, Any], *, is_repeatable: bool) -> ControlResponse:
         deadline = time.monotonic() + self.timeout_s
         while True:
             items: list[Any] = []
@@ -156,9 +175,24 @@ class ControlClient:
                 while True:
                     items.append(next(exchange))
             except StopIteration as stop:
+                self._unsettled = None, 0.0
                 return ControlResponse(stop.value, items)
-            except _Lost:
+            except _Lost as lost:
+                if not (is_repeatable or isinstance(lost, _Unread)):
+                    raise errors.Unreachable(UNSETTLED) from None
                 self._reconnect(deadline)
+                if "sequence" in params and time.monotonic() > deadline:
+                    raise errors.Unreachable(UNSETTLED) from None
+
+    def _refuse_forgotten(self, method: str, params: dict[str, Any]) -> None:
+        """Raises Unreachable for a repeated write whose number the cluster may have forgotten."""
+        if "sequence" in params and params.get("producer", self._id) == self._id:
+            write = method, params["sequence"]
+            now = time.clock_gettime(time.CLOCK_BOOTTIME)  # it runs on while the host sleeps
+            if self._unsettled[0] != write:
+                self._unsettled = write, now
+            elif now - self._unsettled[1] > DEDUP_S / 2:
+                raise errors.Unreachable(UNSETTLED)
 
     def follow(self, method: str, item: Callable[[Any], object], **params: Any) -> Any:
         """Sends a request once, passes each streamed item to `item` as it arrives, and returns the result.
@@ -361,6 +395,7 @@ class ControlClient:
         try:
             connection = self._connected()
             connection.settimeout(self.timeout_s)
+            self._refuse_forgotten(method, params)
             self._changes = method not in _READS
             self._send(connection, {"id": number, "method": method, "params": params})
             if patient:
@@ -409,6 +444,8 @@ class ControlClient:
         while True:
             try:
                 return self._connect()
+            except _Lost as lost:  # during the greeting
+                raise _Unread from lost
             except errors.Unreachable:
                 keeper = StateDirectory(Path(self.path).parent).keeper_socket
                 if time.monotonic() + _PAUSE_SECONDS_MIN > deadline or not is_listening(keeper):
@@ -458,10 +495,7 @@ class ControlClient:
                 return
             except (errors.Unreachable, errors.Overloaded, _Lost):
                 if time.monotonic() + pause > deadline:
-                    raise errors.Unreachable(
-                        "the daemon went away before it answered; what was asked for "
-                        "may or may not have been done"
-                    ) from None
+                    raise errors.Unreachable(UNSETTLED) from None
             time.sleep(pause)
             pause = min(pause * 2, _PAUSE_SECONDS_MAX)
 
@@ -476,7 +510,7 @@ class ControlClient:
         except TimeoutError:
             raise self._silent() from None
         except OSError as error:
-            raise _Lost from error
+            raise _Unread from error
 
     def _receive(self, connection: socket.socket) -> protocol.Message:
         """Returns the next message, reassembled if it was sent in parts."""
@@ -491,8 +525,8 @@ class ControlClient:
             return protocol.decode(payload, len(payload))
         except TimeoutError:
             raise self._silent() from None
-        except OSError as error:
-            raise _Lost from error
+        except OSError as error:  # a unix socket gives ECONNRESET only if it was closed with unread bytes
+            raise (_Unread if error.errno == errno.ECONNRESET else _Lost) from error
 
 
 def retried(
@@ -521,6 +555,8 @@ def retried(
             is_reported = True
             client.close()
             time.sleep(pause_s or _RETRY_SECONDS)
+            if time.monotonic() > deadline and not waits():  # the program may have been stopped meanwhile
+                raise
 
 
 def _result(message: protocol.Message) -> Any:

@@ -4,6 +4,7 @@ Belongs here: checking parameters and building results. Not here: connections an
 (`control/server.py`), managing members (`members/manager.py`), printing.
 """
 
+import hashlib
 import logging
 from collections.abc import Mapping
 from functools import partial
@@ -99,12 +100,17 @@ class ClusterControl:
         """Creates a join ticket valid for `ttl_s`, and returns it with this node's addresses.
 
         A node without a network starts one first, with the parameters `listen` and `advertise`; `began`
-        reports that.
+        reports that. A request with the `seed` of an earlier one gets the same ticket.
         """
         ttl_s = call.params.get("ttl_s")
         if type(ttl_s) is not int:
             raise InvalidArgument("ttl_s must be a number")
-        began = await self._begin(call.params)
+        seed = call.params.get("seed") or self._entropy.random_bytes(tickets.SECRET_BYTES)
+        if type(seed) is not bytes or len(seed) < tickets.SECRET_BYTES:
+            raise InvalidArgument(f"seed must be at least {tickets.SECRET_BYTES} random bytes")
+        secret = hashlib.sha256(seed).digest()[: tickets.SECRET_BYTES]
+        ticket_hash = tickets.secret_hash(self._node.cluster_id, secret)
+        began = await self._begin({} if tickets.find(self._store, ticket_hash) else call.params)
         certificates, settings = self._peering.certificates, self._peering.settings
         assert certificates is not None
         assert settings is not None
@@ -118,10 +124,13 @@ class ClusterControl:
             ttl_s,
             now_ns,
             self._entropy,
-        )
-        done = await self._store.txn(*tickets.create(self._store, ticket, now_ns))
-        await self._store.committed(done.revision)
-        log.info("ticket=%s created ttl_s=%d", ticket_id(ticket.hash), ttl_s)
+        )._replace(secret=secret)
+        while (stored := tickets.find(self._store, ticket_hash)) is None:
+            await self._store.txn(*tickets.create(self._store, ticket, now_ns))
+            log.info("ticket=%s created ttl_s=%d", ticket_id(ticket_hash), ttl_s)
+        row, revision = stored
+        await self._store.committed(revision)
+        ticket = ticket._replace(expires_s=row.expires_ns // _NS_PER_S)
         return {
             "ticket": ticket.encode(),
             "id": ticket_id(ticket.hash),

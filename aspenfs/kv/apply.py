@@ -71,7 +71,7 @@ def _run_once(state: State, index: int, command: Command, client: bytes, sequenc
         return nothing_changed(earlier)
     outcome = txn.run(state, index, *command.body)
     assert isinstance(outcome.result, TxnResult)
-    remembered = dedup.remembered(state, index, client, sequence, outcome.result)
+    remembered = dedup.remembered(state, index, client, sequence, outcome.result, command.time_ns)
     return Outcome(outcome.result, [*outcome.effects, *remembered], outcome.events)
 
 

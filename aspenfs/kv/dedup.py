@@ -5,7 +5,10 @@ original result. A lower number is refused, because its result is gone and it mu
 transaction that ended in an error changed nothing and is not recorded. Rows expire by log index, so all nodes
 drop them at the same entry; a second row, ordered by index, finds the expired ones.
 
-Rows: client -> msgpack (sequence, revision, succeeded, responses); (index, client) -> nothing.
+A busy cluster passes that many entries within a client's timeout. So from level 5 on a row also stays for
+`DEDUP_S`, by the clocks of the proposers. A wrong clock can take only this addition away.
+
+Rows: client -> msgpack (sequence, revision, succeeded, responses); (index, client) -> time in ns, or nothing.
 """
 
 from itertools import islice
@@ -14,12 +17,13 @@ from typing import Any
 import msgpack
 
 from aspenfs import errors
-from aspenfs.kv import keys
+from aspenfs.kv import keys, levels
 from aspenfs.kv.state import Effect, State, internal
 from aspenfs.kv.types import Record, TxnResult
-from aspenfs.limits import DEDUP_RESULT_BYTES_MAX, DEDUP_REVISIONS
+from aspenfs.limits import DEDUP_RESULT_BYTES_MAX, DEDUP_REVISIONS, DEDUP_S
 
 _GET, _RANGE = 1, 2
+_TIMED_LEVEL = 5
 _EXPIRED_AT_ONCE = 4  # rows dropped by each entry that adds one, so the table shrinks back
 
 
@@ -28,7 +32,7 @@ def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnR
     is too old.
     """
     row = state.get(keys.CLIENT + client)
-    if row is None or row.mod_revision + DEDUP_REVISIONS <= index:
+    if row is None or (row.mod_revision + DEDUP_REVISIONS <= index and levels.in_force(state) < _TIMED_LEVEL):
         return None
     last, revision, succeeded, responses = msgpack.unpackb(row.value)
     if sequence > last:
@@ -38,7 +42,9 @@ def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnR
     return TxnResult(revision, succeeded, [_loaded(response) for response in responses])
 
 
-def remembered(state: State, index: int, client: bytes, sequence: int, result: TxnResult) -> list[Effect]:
+def remembered(
+    state: State, index: int, client: bytes, sequence: int, result: TxnResult, time_ns: int = 0
+) -> list[Effect]:
     """Returns the effects that record `result` and delete expired rows. Raises TxnTooLarge for a
     huge result.
     """
@@ -51,12 +57,14 @@ def remembered(state: State, index: int, client: bytes, sequence: int, result: T
     if row is not None:
         effects.append((_at(row.mod_revision, client), None))
     due = state.items(keys.CLIENT_AT, _at(max(index - DEDUP_REVISIONS + 1, 0), b""))
-    for key, _ in islice(due, _EXPIRED_AT_ONCE):
+    for key, mark in islice(due, _EXPIRED_AT_ONCE):
         expired = key[len(keys.CLIENT_AT) + 8 :]
-        if expired != client:
+        is_recent = mark.value and abs(time_ns - int.from_bytes(mark.value, "big")) < DEDUP_S * 10**9
+        if expired != client and not is_recent:
             effects += ((key, None), (keys.CLIENT + expired, None))
     effects.append((keys.CLIENT + client, internal(index, value)))
-    effects.append((_at(index, client), internal(index, b"")))
+    stamp = keys.pack_u64(time_ns) if levels.in_force(state) >= _TIMED_LEVEL else b""
+    effects.append((_at(index, client), internal(index, stamp)))
     return effects
 
 

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -142,7 +143,7 @@ def test_ticket_create_prints_the_line_to_run(answers: Answers) -> None:
     lines = run(answers, "ticket", "create", "--ttl", "2h").splitlines()
     assert re.match(r"ticket 00ff00ff00, good for one node until \S+ \S+ [A-Z+-]\S+; on ", lines[0])
     assert lines[1:] == ["  aspen join aspen1-abc /mnt/aspen"]
-    assert answers.asked == [("ticket.create", {"ttl_s": 7200, "listen": "", "advertise": []})]
+    assert answers.asked == [("ticket.create", {"ttl_s": 7200, "listen": "", "advertise": [], "seed": ANY})]
     assert run(answers, "ticket", "create", "--learner").splitlines()[1].endswith(" /mnt/aspen --learner")
     assert run(answers, "ticket", "create", "-q") == "aspen1-abc\n"
     body = json.loads(run(answers, "ticket", "create", "--json"))

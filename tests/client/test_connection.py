@@ -6,7 +6,7 @@ import threading
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -146,3 +146,17 @@ def test_a_socket_that_is_forbidden_or_not_read_is_named(
     monkeypatch.setattr("aspenfs.client.connection.socket", Mock(socket=lambda *_: connection))
     assert text in Aspen(path.parent)("kv get a", code)
     connection.close.assert_called()
+
+
+def test_a_write_is_not_repeated_after_its_timeout_or_a_long_sleep(path: Path) -> None:
+    script = scripted(path, [HELLO], [HELLO], [HELLO, {"id": 3, "result": {}}])
+    with script, ControlClient(str(path)) as client, patch("aspenfs.client.connection.time") as clock:
+        for running, since_boot in ([0, 0, 31], [0]), ([0] * 9, [0, 1801]):
+            clock.monotonic.side_effect, clock.clock_gettime.side_effect = running, since_boot
+            with pytest.raises(errors.Unreachable, match="may or may not"):
+                client.txn([], [])
+
+
+def test_a_request_that_must_run_once_waits_for_a_daemon_that_reads_it(path: Path) -> None:
+    with scripted(path, [], [HELLO, {"id": 2, "result": 7}]), ControlClient(str(path)) as client:
+        assert client.call_once("hook.replay").result == 7

@@ -11,7 +11,13 @@ from aspenfs.kv.commands import Command
 from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.types import Operation, append, delete, delete_range, merge, prefix_end, put
-from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, DEDUP_REVISIONS, TXN_DELETED_KEYS_MAX
+from aspenfs.limits import (
+    COMPACT_EFFECTS_MAX,
+    COMPACT_REVISIONS_MAX,
+    DEDUP_REVISIONS,
+    DEDUP_S,
+    TXN_DELETED_KEYS_MAX,
+)
 
 SECOND = 1_000_000_000
 CLIENT, OTHER = b"c" * 16, b"o" * 16
@@ -49,6 +55,22 @@ def test_a_client_is_forgotten_by_log_position() -> None:
     record = log.state.get(b"f/a")
     assert record is not None
     assert record.value == b"xy"
+
+
+@pytest.mark.parametrize("later_s", [DEDUP_S, -DEDUP_S])
+def test_at_level_5_a_client_is_remembered_for_an_hour_however_busy_the_log_is(later_s: int) -> None:
+    def write(client: bytes, sequence: int, time_s: int) -> Any:
+        time_ns = (DEDUP_S + time_s) * SECOND
+        return log.run(commands.TXN, (), (), (), time_ns=time_ns, dedup=(client, sequence)).result
+
+    log = Log()
+    log.run(commands.LEVEL, 5)
+    first = write(CLIENT, 1, 0)
+    log.index += DEDUP_REVISIONS
+    write(OTHER, 1, DEDUP_S - 1)
+    assert write(CLIENT, 1, DEDUP_S - 1) == first
+    write(OTHER, 2, later_s)
+    assert log.keys(keys.CLIENT) == [keys.CLIENT + OTHER]
 
 
 def test_the_table_of_clients_shrinks_back() -> None:

@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 import click
 
+from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import Failure, print_json
+from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.secrets.cli.api import read_fields, show
 from aspenfs.features.secrets.cli.completion import SecretPath
@@ -100,11 +101,29 @@ def put(settings: GlobalOptions, path: str, fields: Sequence[str], cas: int | No
     data = read_fields(fields)
     if secret.has_versions:
         data = {"data": data, "options": {} if cas is None else {"cas": cas}}
-    written = ask(settings, "update", secret.api_path("data"), data)["data"]
+    try:
+        written = ask(settings, "update", secret.api_path("data"), data)["data"]
+    except Failure as failure:
+        if failure.message != UNSETTLED or cas is not None:
+            raise
+        written = _put_again(settings, secret, data)
     if as_json:
         print_json(written or {})
     elif written is not None:
         click.echo(f"version {written['version']}")
+
+
+def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any]) -> Any:
+    """Repeats a write whose answer was lost, unless the newest version has its fields."""
+    path = secret.api_path("data")
+    try:
+        newest = ask(settings, "read", path)["data"]
+        if secret.has_versions and newest["data"] == request["data"]:
+            return newest["metadata"]
+    except Failure as failure:
+        if failure.name != "NotFound":
+            raise Failure(UNSETTLED, exit_code=EXIT_UNREACHABLE, name="Unreachable") from failure
+    return ask(settings, "update", path, request)["data"]
 
 
 @click.command("ls")

@@ -4,6 +4,7 @@ The commands that read and write secrets are in `features/kv/cli/kv.py` and `api
 """
 
 import os
+import re
 import stat
 import sys
 from collections.abc import Mapping, Sequence
@@ -100,6 +101,10 @@ def ask(
     return response
 
 
+# The paths at which each write makes another version, key or credential.
+_ADDS_ONE = re.compile(r"/(data|generate|issue)/|/(rotate|secret-id)(/|$)|auth/token/create")
+
+
 def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, Any]) -> Mapping[str, Any]:
     if _may_use_login(settings):
         from aspenfs.features.secrets.cli import remote, saved_logins
@@ -113,7 +118,8 @@ def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, An
                     raise errors.NotFound(failure.message) from None
                 raise
     with settings.client() as client:
-        response: Mapping[str, Any] = client.call(
+        call = client.call_once if operation == "update" and _ADDS_ONE.search(path) else client.call
+        response: Mapping[str, Any] = call(
             "secrets.request", operation=operation, path=path, data=data
         ).result
     return response
