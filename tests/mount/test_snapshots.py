@@ -72,7 +72,8 @@ def test_a_snapshot_stays_as_it_was_and_other_programs_copy_it(node: Node, tmp_p
     node.sh("mv files/deep files/moved; echo 2 > kv/new")
 
     assert {name: tree(old / name) for name in wanted} == wanted
-    node.sh(f"cp -a {old}/files files/copy; rsync -aHX {old}/files/ {tmp_path}/rsync; mkdir {tmp_path}/tar")
+    node.sh(f"cp -a {old}/files files/copy; mkdir {tmp_path}/tar")
+    node.sh(f"rsync -aHX --modify-window=-1 {old}/files/ {tmp_path}/rsync")  # compares nanoseconds too
     node.sh(f"tar -C {old}/files --xattrs --format=posix -c . | tar -C {tmp_path}/tar --xattrs -xp")
     for copy in (node.mountpoint / "files/copy", tmp_path / "rsync", tmp_path / "tar"):
         assert tree(copy) == wanted["files"], copy
@@ -221,6 +222,50 @@ def test_a_database_is_never_put_beside_a_journal_of_another_time(node: Node, mo
     aspen(node, "snapshot", "restore", "one", "files", "--overwrite")
     aspen(node, "snapshot", "restore", "two", "files/db", "--overwrite")
     assert values("db") == [(2, 9)]
+
+
+def test_a_database_stays_whole_when_its_quota_refuses_the_restore(node: Node) -> None:
+    node.sh("mkdir files/app")
+    path, add = node.mountpoint / "files/app/db", "insert into t values (randomblob(300000))"
+
+    def rows() -> int:
+        with closing(sqlite3.connect(path)) as one:
+            assert one.execute("pragma integrity_check").fetchall() == [("ok",)]
+            return one.execute("select count(*) from t").fetchone()[0]
+
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.executescript(f"create table t(b); {add}; pragma journal_mode=wal; insert into t values (0)")
+        take(node, "one")
+        db.execute(add)
+    aspen(node, "quota", "set", "files/app", "--bytes", "800K")
+    words = "snapshot", "restore", "one", "files/app/db", "--overwrite"
+    assert "files/app/db was not restored: the directory's quota" in refused(node, *words)
+    assert (os.listdir(path.parent), rows()) == (["db"], 3)
+    aspen(node, "quota", "remove", "files/app")
+    aspen(node, *words)
+    assert rows() == 2
+
+
+def test_a_git_repository_is_of_one_time(node: Node) -> None:
+    git = "git -C files/work -c user.name=a -c user.email=a@example.net"
+    commit, log = f"{git} commit -q --allow-empty -m", f"{git} fsck; {git} log --format=%s; ls -A files/work"
+    node.sh(f"git init -q --template= files/work; touch files/work/notes; {commit} first")
+    wanted = tree(take(node, "one") / "files")
+    node.sh(f"{commit} second; {git} gc -q; rm files/work/notes")
+    assert "skipped files/work/.git/:" in refused(node, "snapshot", "restore", "one", "files/work")
+    assert node.sh(log).split() == ["second", "first", ".git", "notes"]
+    aspen(node, "snapshot", "restore", "one", "files/work", "--overwrite", "--delete")
+    assert tree(node.mountpoint / "files") == wanted
+    assert node.sh(log).split() == ["first", ".git", "notes"]
+
+
+def test_diff_names_files_that_were_joined_or_parted(node: Node) -> None:
+    node.sh("cd files; echo same > a; cp -p a joined; echo other > b; ln b parted")
+    take(node, "one")
+    node.sh("cd files; ln -f a joined; cp -p --remove-destination b parted")
+    assert aspen(node, "snapshot", "diff", "one") == b"M files/joined\nM files/parted\n"
+    aspen(node, "snapshot", "restore", "one", "files", "--overwrite")
+    assert node.sh("cd files; stat -c %h a joined b parted").split() == ["1", "1", "2", "2"]
 
 
 def disturb(top: Path, choices: random.Random, count: int) -> None:

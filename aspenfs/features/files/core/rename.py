@@ -5,6 +5,7 @@ inode is in `namespace.py`.
 """
 
 import stat
+from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
@@ -103,6 +104,37 @@ async def rename(
             return removed
 
 
+async def replace_together(
+    names: Namespace, parent: int, new_parent: int, moved: Sequence[bytes], replaced: Sequence[bytes]
+) -> list[UnlinkedInode]:
+    """Moves a few files to another directory, and removes the files `replaced` from that, in one transaction.
+
+    Returns the removed inodes. Raises NotFound, or AlreadyExists if a name is in use and not `replaced`.
+    """
+    await names.refresh(new_parent)
+    retry = Retry()
+    while retry.attempt():
+        change, now, removed = Transaction(), names.volume.now(), []
+        victims = {name: names.find(new_parent, name) for name in replaced}
+        if len(set(victims.values())) < len(victims):
+            raise errors.NotSupported("two of its files are hard links of each other: make one a copy")
+        # Each victim stays as an orphan, since one transaction may not hold the extents of all.
+        for name in moved:
+            if name not in victims and names.store.get(dirent_key(new_parent, name)):
+                raise errors.AlreadyExists(name)
+            target = new_parent, name, *victims.pop(name, (0, 0))
+            removed.append(
+                _move(names, change, (parent, name, *names.find(parent, name)), target, now, keep=True)
+            )
+        for name, (ino, kind) in victims.items():
+            if kind == DIRECTORY:
+                raise errors.IsADirectory(name)
+            removed.append(names.drop_name(change, new_parent, name, ino, kind, now, True, is_replaced=True))
+            change.then.append(merge(inode_key(new_parent), *parent_edits(-1, 0, now)))
+        if await names.apply(change):
+            return [one for one in removed if one is not None]
+
+
 def _leave_whiteout(
     names: Namespace,
     change: Transaction,
@@ -135,6 +167,8 @@ def _move(
     source: tuple[int, bytes, int, int],
     target: tuple[int, bytes, int, int],
     now: int,
+    *,
+    keep: bool = False,
 ) -> UnlinkedInode | None:
     (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind) = source, target
     removed = None
@@ -148,7 +182,7 @@ def _move(
             raise errors.IsADirectory(new_name)
         # An open by the old name may be under way with an inode that the kernel has looked up: rename
         # must look atomic to it, so it finds the old file, not none.
-        keep = names.is_known(victim)
+        keep = keep or names.is_known(victim)
         removed = names.drop_name(
             change, new_parent, new_name, victim, victim_kind, now, keep, is_replaced=True
         )

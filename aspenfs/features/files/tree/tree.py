@@ -21,7 +21,7 @@ from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode
 from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.quotas.manager import Quotas
-from aspenfs.features.files.core.rename import rename
+from aspenfs.features.files.core.rename import rename, replace_together
 from aspenfs.features.files.core.trash.manager import Trash
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import FileWriter
@@ -349,6 +349,14 @@ class FilesTree(Tree):
         if removed is not None:
             self._removed(removed)
         await self.gate.leave(parent)
+
+    async def replace_together(
+        self, parent: int, new_parent: int, moved: Sequence[bytes], replaced: Sequence[bytes]
+    ) -> None:
+        await self.gate.enter()
+        for removed in await replace_together(self.names, parent, new_parent, moved, replaced):
+            self._removed(removed)
+        await self.gate.leave(new_parent)
 
     def _removed(self, removed: UnlinkedInode) -> None:
         ino, inode, gone = removed

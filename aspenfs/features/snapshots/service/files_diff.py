@@ -79,6 +79,14 @@ async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, r
     return True
 
 
+def is_joined(old: FilesReader, before: int, new: FilesReader, after: int) -> bool:
+    """Whether a file has gained hard links, or has become a hard link of what was another file."""
+    inode = new.inode(after)
+    if inode.nlink < 2 or stat.S_ISDIR(inode.mode):
+        return False
+    return inode.nlink > old.inode(before).nlink or (before != after and _has_name(old, after))
+
+
 class FilesDiff:
     """One comparison. An inode at a name that is gone and at one that is new counts as renamed."""
 
@@ -137,7 +145,10 @@ class FilesDiff:
             self._directories.append((before, after))
         if before.ino != after.ino or self._has_changed(before.ino):
             try:
-                if not await is_same(self._old, before.ino, self._new, after.ino, self._report):
+                sides = self._old, before.ino, self._new, after.ino
+                if (not before.is_directory and _is_relinked(*sides)) or not await is_same(
+                    *sides, self._report
+                ):
                     await self._report.note(MODIFIED, _path(after))
             except errors.NotFound:  # during the comparison with the present
                 await self._report.note(REMOVED, _path(before))
@@ -148,6 +159,12 @@ class FilesDiff:
         if entry.is_directory:
             absent = entry._replace(ino=0)
             self._directories.append((absent, entry) if side else (entry, absent))
+
+
+def _is_relinked(old: FilesReader, before: int, new: FilesReader, after: int) -> bool:
+    """Whether a name has joined other hard links, or has left its own."""
+    is_parted = new.inode(after).nlink < old.inode(before).nlink
+    return before != after and (is_parted or is_joined(old, before, new, after))
 
 
 def _has_name(files: FilesReader, ino: int) -> bool:

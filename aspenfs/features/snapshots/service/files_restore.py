@@ -1,20 +1,21 @@
-"""Restores a path of files/ from a snapshot. The copies share their chunks with it.
+"""Restores a path of files/ from a snapshot: decides what becomes of each name. `files_changes.py` does it.
 
-Each entry is made under a temporary name, which only root can open, and gets its real name when it is
-complete. So an interrupted restore leaves no half file, and the next one removes the temporary names.
+A unit (`files/core/units.py`) returns whole or not at all. A dry run first shows whether the options allow
+all its changes. Then it is made in a stage, and takes its place in one transaction.
 """
 
 import stat
-from collections.abc import Awaitable, Callable
+from collections import ChainMap
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
-import trio
-
 from aspenfs import errors
-from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.rename import rename
+from aspenfs.features.files.core import layout, units
+from aspenfs.features.files.core.directory_paths import path_text
+from aspenfs.features.files.core.units import TEMPORARY
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.snapshots.core.actions import (
     DELETED,
@@ -24,61 +25,163 @@ from aspenfs.features.snapshots.core.actions import (
     SKIPPED,
     UNCHANGED,
 )
-from aspenfs.features.snapshots.service.files_diff import Entry, entry_at, is_same, paired_entries
-from aspenfs.features.snapshots.service.job import PresentRows, Restore, rows_below, shown
+from aspenfs.features.snapshots.service.files_changes import STAGED, FileChanges
+from aspenfs.features.snapshots.service.files_diff import Entry, entry_at, is_joined, is_same, paired_entries
+from aspenfs.features.snapshots.service.job import HeldReport, PresentRows, Restore, shown
 from aspenfs.features.snapshots.tree.files import KIND, FilesReader, OldFiles
-from aspenfs.limits import MIB
 from aspenfs.vfs.filesystem import FileSystem
-from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
-from aspenfs.vfs.tree import Invalidation, Tree
 
-TEMPORARY: Final = b".aspen-restore-"  # and the number of its inode
-_COPY_BYTES: Final = 64 * MIB  # between two reports of progress
-_CLEAN_UP_S: Final = 5.0
-_SQLITE_HEADER: Final = b"SQLite format 3\0"
-_SQLITE_JOURNALS: Final = b"-journal", b"-wal", b"-shm"
+_ONLY_WHOLE: Final = (
+    "it has changed, and a repository or database returns only whole: restore this path beside it with --to, "
+    "or in its place with --overwrite --delete"
+)
+_NOT_LINKED: Final = "it is there as a separate file, because its hard link would cross the border of a quota"
 
-
-class _OwnFront:
-    """The `Front` through which a restore makes its changes. It caches nothing."""
-
-    def invalidate(self, tree: Tree, invalidation: Invalidation) -> None: ...
-    def invalidate_all(self) -> None: ...
-    def inode_changed(self, tree: Tree, ino: int) -> None: ...
+_Member = tuple[bytes, Entry, Entry]  # of a unit: its name, its source and its target
 
 
-class FilesRestore:
-    """One restore. It does not wait for each commit: the caller syncs the tree afterwards."""
+class _Pass:
+    """Restores name by name, without regard to units.
 
-    def __init__(self, job: Restore, old: OldFiles, tree: FilesTree, filesystem: FileSystem) -> None:
-        self._job, self._report, self._old = job, job.report, old
-        self._tree, self._filesystem, self._front = tree, filesystem, _OwnFront()
+    A dry run collects in `kept` the live inodes that equal their sources. A pass that fills a stage links
+    those files there, so that they need no room in a quota.
+    """
+
+    def __init__(
+        self,
+        job: Restore,
+        old: OldFiles,
+        tree: FilesTree,
+        filesystem: FileSystem,
+        kept: dict[int, int] | None = None,
+    ) -> None:
+        self._job, self._report, self._old, self._kept = job, job.report, old, kept
+        self._tree, self._filesystem = tree, filesystem
+        self._changes = FileChanges(job, old, tree, filesystem)
         self._live, self._rows = FilesReader(tree.volume), PresentRows(tree.store)
         self._directories: list[tuple[Entry, Entry]] = []  # whose entries are still to restore
-        self._copies: dict[int, int] = {}  # of the snapshot's inodes with several names
-        self._losses = tree.store.ahead.lost_count
+        # The copies of the snapshot's inodes with several names: one, unless quotas separate the names.
+        self.copies = ChainMap[int, tuple[int, ...]]()
+        self.sources = ChainMap[int, int]()  # of those copies
+        self.separate: list[bytes] = []  # the paths that a quota has kept from being hard links
+
+    async def restore_all(self, parent: int, members: Sequence[_Member]) -> None:
+        """Restores some names of a directory, with all that is below them."""
+        for name, source, target in members:
+            if source.ino:
+                await self._restore(parent, name, source, target)
+            else:
+                await self._changes.delete(parent, name, target, self._report)
+        while self._directories:
+            await self._fill(*self._directories.pop())
+
+    async def _fill(self, source: Entry, target: Entry) -> None:
+        """Restores the entries of a directory, and then its times."""
+        job, mark, done = self._job, len(self._directories), self._done()
+        journals: set[bytes] = set()
+        await self._changes.clean(target.ino)
+        async for name, one, other in paired_entries(job.old, source, self._rows, target, self._report):
+            if name in journals:
+                continue
+            if found := await self._restore_unit(source.ino, name, target.ino, (name, one, other)):
+                journals.update(found)
+            elif one.ino and name != TEMPORARY + b"%d" % one.ino:
+                await self._restore(target.ino, name, one, other)
+            elif other.ino and job.deletes:
+                await self._changes.delete(target.ino, name, other, self._report)
+        self._directories[mark:] = reversed(self._directories[mark:])
+        if done != self._done() or source.ino != target.ino or job.overwrites:
+            await self._changes.set_times(source.ino, target.ino)
+
+    async def _restore_unit(
+        self, old_parent: int, old_name: bytes, parent: int, member: _Member
+    ) -> list[bytes]:
+        """Restores or skips the unit of this name, if there is one. Returns the names of its members."""
+        return []
+
+    def _done(self) -> int:
+        counts = self._report.counts
+        return counts[RESTORED] + counts[OVERWRITTEN] + counts[DELETED]
+
+    async def _restore(self, parent: int, name: bytes, source: Entry, target: Entry) -> None:
+        job, ino, details = self._job, target.ino, {}
+        copies = self.copies.get(source.ino, ())
+        linked = ino if ino in copies else self._linkable(copies, parent)
+        if not target.ino:
+            action, ino = RESTORED, await self._make(parent, name, source, target, linked)
+        elif await self._can_stay(source.ino, ino, linked):
+            action = UNCHANGED
+            if self._kept is not None and not source.is_directory:
+                self._kept[source.ino] = ino
+        elif not job.overwrites:
+            action, details = SKIPPED, {"reason": DIFFERS}
+        elif target.is_directory and source.is_directory:
+            action = OVERWRITTEN
+            await self._changes.set_attributes(source.ino, ino)
+        elif target.is_directory and not job.deletes:
+            action, details = SKIPPED, {"reason": "it is a directory now, which only --delete removes"}
+        else:
+            if target.is_directory or source.is_directory:
+                await self._changes.delete(parent, name, target, self._report)
+                target = target._replace(ino=0)
+            action, ino = OVERWRITTEN, await self._make(parent, name, source, target, linked)
+        if source.is_directory:
+            if target.is_directory or not target.ino:
+                self._directories.append((source, source._replace(ino=ino)))
+        elif ino and not linked and action != SKIPPED and self._old.inode(source.ino).nlink > 1:
+            self.copies[source.ino], self.sources[ino] = (*copies, ino), source.ino
+            if copies and action != UNCHANGED:
+                self.separate.append(source.path)
+        await self._report.note(action, source.path + b"/" * source.is_directory, **details)
+
+    def _linkable(self, inodes: Sequence[int], parent: int) -> int:
+        return next((ino for ino in inodes if self._changes.can_link(ino, parent)), 0)
+
+    async def _can_stay(self, source: int, ino: int, linked: int) -> bool:
+        """Whether an inode equals its source. With --overwrite, hard links count too."""
+        sides = self._old, source, self._live, ino
+        if self._job.overwrites and linked != ino and (linked or ino in self.sources or is_joined(*sides)):
+            return False
+        return await is_same(*sides, self._report)
+
+    async def _make(self, parent: int, name: bytes, source: Entry, target: Entry, linked: int) -> int:
+        if self._kept and source.ino in self._kept and not linked:
+            linked = self._linkable([self._kept[source.ino]], parent)
+        return await self._changes.make(parent, name, source, target, linked)
+
+
+class FilesRestore(_Pass):
+    """One restore."""
 
     async def run(self) -> None:
         job, path = self._job, b"/".join((KIND, *self._job.to))
         source = entry_at(self._old, self._old.walk(job.names), path)
         if not source.ino:
-            raise errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}")
+            raise self._not_found()
+        await self._refuse_part_of_unit(source)
         parent = await self._parent()
         if parent and job.to:
-            await self._clean(parent)
+            await self._changes.clean(parent)
         target = entry_at(self._live, self._live.walk(job.to), path)
         if target.is_directory and not source.is_directory and job.to != job.names:
             raise errors.IsADirectory(
                 f"{shown(KIND, job.to)} is a directory: give --to the file's new name, such as "
                 f"{shown(KIND, (*job.to, job.names[-1]))}"
             )
-        name, above = job.to[-1] if job.to else b"", self._old.walk(job.names[:-1])
-        if not job.names or not await self._restore_database(above, job.names[-1], parent, name, source):
-            await self._restore(parent, name, source, target)
-        while self._directories:
-            await self._fill(*self._directories.pop())
-        await self._tree.gate.sync()
-        self._check_losses()
+        member, above = (job.to[-1] if job.to else b"", source, target), self._old.walk(job.names[:-1])
+        if not (job.names and job.to and await self._restore_unit(above, job.names[-1], parent, member)):
+            await self.restore_all(parent, [member])
+        await self._changes.sync()
+        for path in self.separate:
+            await self._report.note(SKIPPED, path, reason=_NOT_LINKED)
+
+    def _not_found(self) -> errors.NotFound:
+        names, cause = self._job.names, ""
+        for count in range(1, len(names)):
+            if link := self._old.target(self._old.walk(names[:count])):
+                above = shown(KIND, names[:count])
+                cause = f": {above} was a symbolic link to {path_text(link)}; give the real path"
+        return errors.NotFound(f"the snapshot {self._job.snapshot.name} has no {shown(KIND, names)}{cause}")
 
     async def _parent(self) -> int:
         """Returns the target's directory; 0 in a dry run that would make it. In the source's own place,
@@ -90,7 +193,7 @@ class FilesRestore:
             entry = entry_at(self._live, self._live.child(parent, name), path)
             if not entry.ino and job.to[:count] == job.names[:count] and count < len(job.names):
                 source = entry_at(self._old, self._old.walk(job.names[:count]), path)
-                entry = source._replace(ino=await self._make(parent, name, source, entry))
+                entry = source._replace(ino=await self._changes.make(parent, name, source, entry))
                 await self._report.note(RESTORED, path + b"/")
             elif not entry.is_directory:
                 raise errors.NotADirectory(
@@ -99,190 +202,121 @@ class FilesRestore:
             parent = entry.ino
         return parent
 
-    async def _clean(self, directory: int) -> None:
-        """Removes the temporary names that a killed daemon has left."""
-        async for rest, row in rows_below(self._rows, layout.dirent_key(directory, TEMPORARY), self._report):
-            ino, kind = layout.DIRENT.unpack(row.value)
-            if rest == b"%d" % ino and not self._job.is_dry_run:
-                await self._remove(directory, TEMPORARY + rest, kind == layout.DIRECTORY)
+    # --- units ---
 
-    async def _fill(self, source: Entry, target: Entry) -> None:
-        """Restores the entries of a directory, and then its times."""
-        job, mark, done = self._job, len(self._directories), self._done()
-        journals: set[bytes] = set()
-        await self._clean(target.ino)
-        async for name, one, other in paired_entries(job.old, source, self._rows, target, self._report):
-            if name in journals:
-                continue
-            if one.ino and name != TEMPORARY + b"%d" % one.ino:
-                if found := await self._restore_database(source.ino, name, target.ino, name, one):
-                    journals.update(found)
-                else:
-                    await self._restore(target.ino, name, one, other)
-            elif other.ino and job.deletes:
-                await self._delete(target.ino, name, other)
-        self._directories[mark:] = reversed(self._directories[mark:])
-        if not job.is_dry_run and (done != self._done() or source.ino != target.ino or job.overwrites):
-            old, new = self._old.inode(source.ino), self._live.inode(target.ino)
-            if old.entries == new.entries and old.mtime != new.mtime:
-                await self._tree.attributes.change(target.ino, {"atime": old.atime, "mtime": old.mtime})
-                self._filesystem.announce(self._tree, Invalidation(target.ino), self._front)
+    async def _refuse_part_of_unit(self, source: Entry) -> None:
+        """Raises InvalidArgument if the target is a database's journal, or a directory within a unit. A
+        single file in it, such as .git/config, is what its user asks for.
+        """
+        live, to, unit = self._live, self._job.to, list[bytes]()
+        if not source.is_directory:
+            database = [*to[:-1], units.database_of(to[-1])]
+            if database[-1] != to[-1] and await _has_header(live, live.walk(database)):
+                unit = database
+        elif not _is_unit(self._old, source.ino):
+            above = (list(to[:count]) for count in range(len(to) - 1, 0, -1))
+            unit = next((names for names in above if _is_unit(live, live.walk(names))), [])
+        if unit:
+            raise errors.InvalidArgument(
+                f"{shown(KIND, to)} is a part of {shown(KIND, unit)}, which returns only whole: "
+                "restore that, or put the part elsewhere with --to"
+            )
 
-    def _done(self) -> int:
-        counts = self._report.counts
-        return counts[RESTORED] + counts[OVERWRITTEN] + counts[DELETED]
+    async def _restore_unit(
+        self, old_parent: int, old_name: bytes, parent: int, member: _Member
+    ) -> list[bytes]:
+        name, source, _ = member
+        if source.is_directory:
+            return [name] if await self._restore_directory(parent, *member) else []
+        return await self._restore_database(old_parent, old_name, parent, name, source)
 
     async def _restore_database(
         self, old_parent: int, old_name: bytes, parent: int, name: bytes, source: Entry
     ) -> list[bytes]:
-        """If `source` is an SQLite database with a journal on either side, restores all of these files or
+        """If the name is that of a database with a journal on either side, restores all of these files or
         none, and returns their names. SQLite destroys a database beside a journal of another time.
         """
-        old, live, files = self._old, self._live, []
-        for suffix in (*_SQLITE_JOURNALS, b"") if not source.is_directory else ():
-            one = entry_at(old, old.child(old_parent, old_name + suffix), source.path + suffix)
-            other = entry_at(live, live.child(parent, name + suffix), one.path)
-            if one.ino or other.ino:
-                files.append((name + suffix, one, other))
-        if len(files) < 2 or any(one.is_directory or other.is_directory for _, one, other in files):
-            return []
-        inode = old.inode(source.ino)
-        if not stat.S_ISREG(inode.mode) or (
-            bytes(await old.read(source.ino, 0, len(_SQLITE_HEADER), inode.size)) != _SQLITE_HEADER
+        job, old, live, files = self._job, self._old, self._live, list[_Member]()
+        for suffix in (*units.JOURNALS, b""):
+            if suffix or files:
+                one = entry_at(old, old.child(old_parent, old_name + suffix), source.path + suffix)
+                other = entry_at(live, live.child(parent, name + suffix), one.path)
+                if one.ino or other.ino:
+                    files.append((name + suffix, one, other))
+        if any(one.is_directory or other.is_directory for _, one, other in files) or not any(
+            [await _has_header(old, one.ino) or await _has_header(live, other.ino) for _, one, other in files]
         ):
             return []
-        for _, one, other in () if self._job.overwrites else files:
-            if other.ino and not (one.ino and await is_same(old, one.ino, live, other.ino, self._report)):
-                await self._report.note(SKIPPED, source.path, reason=DIFFERS)
-                break
+        kept: dict[int, int] = {}
+        plan, planned = await self._pass(parent, files, kept, is_dry_run=True)
+        counts = planned.counts
+        if not source.ino and not job.deletes:
+            pass  # the database is newer than the snapshot, and keeps its journals
+        elif counts[SKIPPED] or (counts[DELETED] and source.ino and not job.overwrites):
+            await self._report.note(SKIPPED, source.path, reason=DIFFERS)
+        elif job.is_dry_run or counts[UNCHANGED] == len(files):
+            await self._accept(plan, planned)
         else:
-            for each, one, other in files:
-                await (
-                    self._restore(parent, each, one, other) if one.ino else self._delete(parent, each, other)
-                )
+            changed = [(each, one, other) for each, one, other in files if kept.get(one.ino) != other.ino]
+            async with self._changes.stage(parent, files[-1][2]) as stage:
+                made = [(each, one, one._replace(ino=0)) for each, one, _ in files if one.ino]
+                copy, _ = await self._pass(stage, made, kept)
+                moved = [each for each, one, _ in changed if one.ino]
+                replaced = [each for each, _, other in changed if other.ino]
+                await self._changes.publish_files(stage, parent, moved, replaced)
+            await self._accept(copy, planned)
         return [each for each, _, _ in files]
 
-    async def _restore(self, parent: int, name: bytes, source: Entry, target: Entry) -> None:
-        job, ino, details = self._job, target.ino, {}
-        needs_link = job.overwrites and self._copies.get(source.ino, ino) != ino
-        if not target.ino:
-            action, ino = RESTORED, await self._make(parent, name, source, target)
-        elif not needs_link and await is_same(self._old, source.ino, self._live, target.ino, self._report):
-            action = UNCHANGED
-            self._note_copy(source.ino, ino)
-        elif not job.overwrites:
-            action, details = SKIPPED, {"reason": DIFFERS}
-        elif target.is_directory and source.is_directory:
-            action = OVERWRITTEN
-            if not job.is_dry_run:
-                await self._copy_attributes(source.ino, ino)
-                self._filesystem.announce(self._tree, Invalidation(ino), self._front)
-        elif target.is_directory and not job.deletes:
-            action, details = SKIPPED, {"reason": "it is a directory now, which only --delete removes"}
+    async def _restore_directory(self, parent: int, name: bytes, source: Entry, target: Entry) -> bool:
+        """If the directory must return in one step, restores or skips it, and returns True."""
+        job, is_present, kept = self._job, _is_unit(self._live, target.ino), dict[int, int]()
+        if not (is_present or _is_unit(self._old, source.ino)):
+            return False
+        plan, planned = await self._pass(parent, [(name, source, target)], kept, is_dry_run=True)
+        counts = planned.counts
+        if counts[SKIPPED] or (counts[DELETED] and target.is_directory and not job.deletes):
+            await self._report.note(SKIPPED, source.path + b"/", reason=_ONLY_WHOLE)
+        elif job.is_dry_run:
+            await self._accept(plan, planned)
+        elif is_present and not counts[OVERWRITTEN] + counts[DELETED]:
+            return False  # it has nothing of another time, and a program may be using it
         else:
-            if target.is_directory or source.is_directory:
-                await self._delete(parent, name, target)
-                target = target._replace(ino=0)
-            action, ino = OVERWRITTEN, await self._make(parent, name, source, target)
-        if source.is_directory and (target.is_directory or not target.ino):
-            self._directories.append((source, source._replace(ino=ino)))
-        await self._report.note(action, source.path + b"/" * source.is_directory, **details)
+            async with self._changes.stage(parent, target) as stage:
+                copy, _ = await self._pass(stage, [(STAGED, source, source._replace(ino=0))], kept)
+                await self._changes.publish_directory(stage, parent, name, target)
+            await self._accept(copy, planned)
+        return True
 
-    def _note_copy(self, source: int, ino: int) -> None:
-        inode = self._old.inode(source)
-        if inode.nlink > 1 and not stat.S_ISDIR(inode.mode):
-            self._copies.setdefault(source, ino)
+    async def _pass(
+        self, parent: int, members: Sequence[_Member], kept: dict[int, int], *, is_dry_run: bool = False
+    ) -> tuple[_Pass, HeldReport]:
+        """Runs a pass over a unit. Its hard links and its report count only after `_accept`."""
+        report = HeldReport(self._report.pause)
+        job = replace(self._job, deletes=True, is_dry_run=is_dry_run, report=report)
+        inner = _Pass(job, self._old, self._tree, self._filesystem, kept)
+        inner.copies.maps.append(self.copies)
+        inner.sources.maps.append(self.sources)
+        await inner.restore_all(parent, members)
+        self._report.bytes += report.bytes
+        return inner, report
 
-    # --- changes ---
+    async def _accept(self, inner: _Pass, report: HeldReport) -> None:
+        self.copies.update(inner.copies.maps[0])
+        self.sources.update(inner.sources.maps[0])
+        self.separate += inner.separate
+        await report.pass_to(self._report)
 
-    async def _make(self, parent: int, name: bytes, source: Entry, target: Entry) -> int:
-        """Gives a copy of `source` the name, in place of `target` if that exists. Returns its inode."""
-        if self._job.is_dry_run:
-            return 0
-        tree, linked = self._tree, self._copies.get(source.ino)
-        ino = linked or await tree.volume.new_id()
-        temporary = TEMPORARY + b"%d" % ino
-        try:
-            if linked:
-                await tree.names.link(ino, parent, temporary)
-                self._filesystem.announce(tree, Invalidation(ino), self._front)
-            else:
-                await self._copy(parent, temporary, source.ino, ino)
-            self._check_losses()
-            if target.ino:
-                move: Callable[[], Awaitable[object]] = partial(
-                    tree.rename, parent, temporary, parent, name, 0
-                )
-            else:
-                move = partial(rename, tree.names, parent, temporary, parent, name, RENAME_NOREPLACE)
-            await self._filesystem.change_names(
-                tree, [(parent, temporary), (parent, name)], move, self._front
-            )
-        except BaseException as error:
-            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(errors.AspenError):
-                await self._remove(parent, temporary, source.is_directory)
-            path = source.path.decode(errors="backslashreplace")
-            if isinstance(error, errors.QuotaExceeded):
-                both = ", and for the present file until it is replaced" * bool(target.ino)
-                raise errors.QuotaExceeded(
-                    f"{path} was not restored: {error}; make room for it{both}"
-                ) from None
-            if isinstance(error, errors.NotFound | errors.AlreadyExists):
-                raise errors.Conflict(f"{path} was changed during the restore: run it again") from None
-            raise
-        self._note_copy(source.ino, ino)
-        return ino
 
-    async def _copy(self, parent: int, name: bytes, source: int, ino: int) -> None:
-        old, inode, ranges = self._old, self._old.inode(source), self._tree.open_files.ranges
-        size = inode.size if stat.S_ISREG(inode.mode) else 0
-        if size:
-            await old.check_whole(source, inode)
-        mode = stat.S_IFMT(inode.mode)
-        await self._tree.names.make(parent, name, mode, 0, 0, inode.rdev, old.target(source), ino)
-        offset = 0
-        while offset < size:
-            hole = old.ranges.seek_data(source, offset, size) - offset
-            copied = await ranges.copy(source, offset, ino, offset, hole + _COPY_BYTES, origin=old.content)
-            offset += copied
-            self._report.bytes += copied
-            await self._report.pause()
-        await self._copy_attributes(source, ino)
+def _is_unit(files: FilesReader, directory: int) -> bool:
+    return units.is_unit(partial(files.child, directory))
 
-    async def _copy_attributes(self, source: int, ino: int) -> None:
-        attributes, inode = self._tree.attributes, self._old.inode(source)
-        wanted, present = self._old.xattrs(source, inode), self._live.xattrs(ino, self._live.inode(ino))
-        for name in present.keys() - wanted.keys():
-            await attributes.remove(ino, name)
-        change = {field: getattr(inode, field) for field in ("uid", "gid", "mode", "atime", "mtime")}
-        if wanted:  # an access ACL sets the mode, which must not open the inode to the group of root
-            await attributes.change(ino, {"uid": inode.uid, "gid": inode.gid})
-        for name, value in wanted.items() - present.items():
-            await attributes.set(ino, name, value)
-        await attributes.change(ino, change)
 
-    async def _delete(self, parent: int, name: bytes, entry: Entry) -> None:
-        """Removes an entry with all that is below it."""
-        stack = [(parent, name, entry, False)]
-        while stack:
-            parent, name, entry, is_emptied = stack.pop()
-            if entry.is_directory and not is_emptied:
-                stack.append((parent, name, entry, True))
-                absent = entry._replace(ino=0)
-                async for below, _, one in paired_entries(
-                    self._rows, absent, self._rows, entry, self._report
-                ):
-                    stack.append((entry.ino, below, one, False))
-                continue
-            if not self._job.is_dry_run:
-                await self._remove(parent, name, entry.is_directory)
-            await self._report.note(DELETED, entry.path + b"/" * entry.is_directory)
-
-    async def _remove(self, parent: int, name: bytes, is_directory: bool) -> None:
-        remove = partial(self._tree.rmdir if is_directory else self._tree.unlink, parent, name)
-        with suppress(errors.NotFound):
-            await self._filesystem.change_names(self._tree, [(parent, name)], remove, self._front)
-
-    def _check_losses(self) -> None:
-        if self._tree.store.ahead.lost_count != self._losses:
-            raise errors.Lost("this node was cut off, and its last changes are lost: run the restore again")
+async def _has_header(files: FilesReader, ino: int) -> bool:
+    """Whether a file begins as a database or its journal does."""
+    # A present file that is unreadable is a reason for a restore, and must not prevent it.
+    with suppress(
+        *() if isinstance(files, OldFiles) else (errors.Corrupt, errors.Unavailable, errors.NotFound)
+    ):
+        if ino and stat.S_ISREG((inode := files.inode(ino)).mode):
+            return bool(units.HEADER.match(bytes(await files.read(ino, 0, units.HEADER_BYTES, inode.size))))
+    return False

@@ -1,13 +1,14 @@
 """What diff and restore share for all trees: their arguments, their report, and reading rows in pairs."""
 
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 import trio
 
 from aspenfs.control.command import Call
+from aspenfs.features.snapshots.core.actions import UNCHANGED
 from aspenfs.features.snapshots.core.catalog import Snapshot
 from aspenfs.kv.as_of import PAGE_ROWS, AsOf, Rows, Span
 from aspenfs.kv.store import Store
@@ -47,6 +48,22 @@ class Report:
     async def flush(self) -> None:
         entries, self._entries, self._beat_at = self._entries, [], trio.current_time()
         await self._call.item({"entries": entries, "done": self.counts.total(), "bytes": self.bytes})
+
+
+class HeldReport(Report):
+    """Keeps the entries of work that has not taken effect yet, and may never."""
+
+    def __init__(self, pause: Callable[[], Awaitable[None]]) -> None:
+        self._pause, self._quiet, self._entries = pause, (UNCHANGED,), []
+        self.counts, self.bytes = Counter[str](), 0
+
+    async def pause(self) -> None:
+        await self._pause()
+
+    async def pass_to(self, report: Report) -> None:
+        report.counts[UNCHANGED] += self.counts[UNCHANGED]
+        for entry in self._entries:
+            await report.note(**entry)
 
 
 class PagedRows(Protocol):
