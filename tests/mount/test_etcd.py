@@ -103,6 +103,17 @@ def test_the_address_has_a_port_and_beyond_loopback_a_certificate(where):
         parse_mount("demo", "/mnt", [f"etcd={where}"], environ={}, uid=0)
 
 
+def test_the_gateway_refuses_what_is_not_base64(etcd):
+    good, bad = ("Pz8/Pw==", "Pz8_Pw", "Pz8/\nPw==\n"), ("10.0.0.1:80", "bar", "YQ==YQ==", "...", "ab cd")
+    for value in good + bad:
+        one = {"key": "YjY0", "value": value}
+        for path, request in ("put", one), ("txn", {"success": [{"requestPut": one}]}):
+            with closing(etcd.connect()) as connection:
+                connection.request("POST", f"/v3/kv/{path}", json.dumps(request))
+                assert connection.getresponse().status == (200 if value in good else 400), value
+            assert (etcd.kv / "b64").read_text() == "????"
+
+
 def test_keys_are_files(etcd):
     assert etcd.ctl("put", "a", "plain") == etcd.ctl("put", "/a", "slash") == "OK\n"
     assert [(etcd.kv / name).read_text() for name in ("a", "%empty/a")] == ["plain", "slash"]

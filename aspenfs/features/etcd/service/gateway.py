@@ -5,6 +5,7 @@ the body, and a stream of responses has one line for each.
 """
 
 import asyncio
+import base64
 import json
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import suppress
@@ -42,6 +43,7 @@ _PATHS: Final = {method.gateway_path: name for name, method in METHODS.items()} 
     "kv/lease/leases": "LeaseLeases",
 }
 _ROUTES: Final = {f"/{v3}/{path}".encode(): name for v3 in ("v3", "v3beta") for path, name in _PATHS.items()}
+_PLAIN_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
 _JSON: Final = ("content-type", "application/json")
 
 T = TypeVar("T")
@@ -55,10 +57,30 @@ def _parse(body: bytes, kind: Any) -> Iterator[Any]:
             fields, end = decoder.raw_decode(text)
             if not isinstance(fields, dict):
                 raise ValueError("a request is a JSON object")
-            yield json_format.ParseDict(fields, kind())
+            message = json_format.ParseDict(fields, kind())
+            _check_base64(fields, message)
+            yield message
             text = text[end:].lstrip()
     except (ValueError, RecursionError, json_format.Error) as error:
         raise EtcdError(StatusCode.INVALID_ARGUMENT, f"aspenfs: {error!s:.300}") from None
+
+
+def _check_base64(fields: dict[str, Any], message: Any) -> None:
+    """Raises ValueError if a field of bytes was not base64: protobuf skips what it cannot decode.
+
+    Line breaks, the alphabet for URLs and missing padding are accepted.
+    """
+    for field in message.DESCRIPTOR.fields:
+        for given in filter(None, map(fields.get, {field.name, field.json_name})):
+            parsed = getattr(message, field.name)
+            pairs = zip(given, parsed, strict=True) if isinstance(given, list) else [(given, parsed)]
+            for one, value in pairs:
+                if isinstance(one, dict):
+                    _check_base64(one, value)
+                elif isinstance(value, bytes):
+                    text = one.translate(_PLAIN_BASE64)
+                    if text + "=" * (-len(text) % 4) != base64.b64encode(value).decode():
+                        raise ValueError(f"illegal base64 data in {field.name}: encode keys and values")
 
 
 async def _each(messages: Iterator[Any]) -> AsyncIterator[Any]:
