@@ -9,19 +9,20 @@ from aspenfs import errors
 
 _BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # it begins with the mark of UTF-16
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 
 
 def decode_text(data: bytes) -> str:
-    """Decodes a file as UTF-8, or as UTF-16 if its byte order mark says so. Raises InvalidArgument if that
-    fails.
-    """
+    """Decodes a file as UTF-8, or as its byte order mark says. Raises InvalidArgument if that fails."""
     encoding = "utf-8"
     for bom, name in _BOMS:
         if data.startswith(bom):
             data, encoding = data[len(bom) :], name
+            break
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:

@@ -25,6 +25,7 @@ from aspenfs.features.exports.core.credentials import ClientCredentials, ClientL
 from aspenfs.features.exports.core.protocol import METHODS
 from aspenfs.features.exports.service import credentials_file, dial
 from aspenfs.fuse import mounts
+from aspenfs.host import user_files
 from aspenfs.host.paths import StateDirectory, credentials_directory
 
 _RENEWAL_S: Final = 20.0  # a mount that has missed a rotation of the CA reads its file after 12 s
@@ -133,7 +134,7 @@ def _read_input() -> bytes:
     if sys.stdin.isatty():
         click.echo("paste the credentials that `aspen export create` has printed, and press Enter:", err=True)
         return sys.stdin.buffer.readline(credentials_file.FILE_BYTES_MAX)
-    return sys.stdin.buffer.read(credentials_file.FILE_BYTES_MAX)
+    return user_files.read_bytes("-", credentials_file.FILE_BYTES_MAX)
 
 
 def _default_file(given: ClientCredentials, directory: str) -> Path:

@@ -40,14 +40,18 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.host import user_files
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.system import SystemEntropy
-from aspenfs.text import decode_text
+from aspenfs.limits import MIB
 
 if TYPE_CHECKING:
     from aspenfs.features.secrets.core.age.file import AgeIdentity, AgeRecipient
 
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
+# The subcommands of other programs, which nobody means as the name of a backup.
+_VERBS = ("check", "create", "delete", "help", "info", "init", "inspect", "list", "ls", "prune", "remove",
+          "restore", "rm", "run", "save", "schedule", "show", "start", "status", "verify")  # fmt: skip
 
 BACKUP_FILE = click.Path(readable=False, allow_dash=True)  # which the shell completes
 identity_option = click.option(
@@ -134,6 +138,13 @@ def backup(
         raise click.UsageError("--verify only reads: it goes with no option that changes a backup")
     if identity_files and not verify:
         raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
+    if file in _VERBS and not verify:
+        raise click.UsageError(
+            "there are no subcommands: `aspen backup FILE` writes a backup, `aspen backup --verify FILE` "
+            f"checks one, and `aspen restore FILE` restores it. A file of that name is ./{file}"
+        )
+    if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
+        quiet, as_json = True, False
     with failures():
         identities, keys = read_identities(identity_files), _read_recipients(recipients, recipient_files)
         with ProgressReporter(quiet=quiet or as_json) as reporter, interrupted_by_signals():
@@ -154,7 +165,7 @@ def backup(
 def _read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRecipient]":
     """Parses the recipients. An empty argument or file is an error, or the backup would be plain."""
     sources = [("--encrypt-to", text) for text in texts]
-    sources += [(file, decode_text(Path(file).read_bytes())) for file in files]
+    sources += [(file, user_files.read_text(file, MIB)) for file in files]
     found: list[AgeRecipient] = []
     for place, text in sources:
         from aspenfs.features.secrets.core.age.keys import read_recipients
@@ -245,9 +256,10 @@ def _print_result(
     form: str,
     as_json: bool,
 ) -> None:
+    to_stderr = file == "-" or _shares_output(file, sys.stdout)
     if as_json:
         summary = {"file": file, **describe_backup(header, end, lost)}
-        if file == "-" and not verified:
+        if to_stderr and not verified:
             click.echo(to_json(summary), err=True)
         else:
             print_json(summary)
@@ -257,10 +269,10 @@ def _print_result(
         f"{name} {verb}: {header.cluster}, revision {header.index}, {local_time(header.created_ns)}",
         f"  {end.rows:,} rows, {end.blobs:,} chunks, {format_size(end.row_bytes + end.blob_bytes)}",
     ):
-        click.echo(line, err=file == "-")
+        click.echo(line, err=to_stderr)
     if header.kept_until_ns:
         until = local_time(header.kept_until_ns)
-        click.echo(f"  the other chunks are in the object store, and kept until {until}", err=file == "-")
+        click.echo(f"  the other chunks are in the object store, and kept until {until}", err=to_stderr)
     print_lost(lost)
 
 
@@ -329,14 +341,14 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
 
     A regular file appears, complete and durable, only if the block ends without an error.
     """
-    if file == "-":
+    if (inherited := user_files.output_descriptor(file)) == 1:
         _refuse_terminal(sys.stdout)
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
     target = Path(os.path.abspath(file))
-    if _is_special(target):
-        with open(target, "wb") as device:
+    if inherited is not None or _is_special(target):
+        with open(target if inherited is None else os.dup(inherited), "wb") as device:
             _refuse_terminal(device)
             yield device
         return
@@ -356,6 +368,14 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
         sync_directory(target.parent)
     finally:
         draft.unlink(missing_ok=True)
+
+
+def _shares_output(file: str, stream: IO[str] | None) -> bool:
+    """Returns whether `file` names a descriptor that leads to the same place as `stream`."""
+    if stream is not None and (descriptor := user_files.output_descriptor(file)) is not None:
+        with contextlib.suppress(OSError):  # one of them is closed
+            return os.path.sameopenfile(descriptor, stream.fileno())
+    return False
 
 
 def _refuse_terminal(output: IO[Any]) -> None:

@@ -7,6 +7,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
+from aspenfs.console.output import failures
+from aspenfs.host import user_files
 from aspenfs.host.proof import PROOF_BYTES_MAX, ProofSource
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -74,6 +76,8 @@ class LoginOptions(NamedTuple):
         """
         if method not in _PROOFS:
             return None
+        if self.proof_file == "-":
+            return _standard_input()
         if self.proof_file is not None:
             return ProofSource("file", os.path.abspath(self.proof_file))
         if self.proof_env is not None:
@@ -97,4 +101,5 @@ def _asked(prompt: str) -> ProofSource:
 
 
 def _standard_input() -> ProofSource:
-    return ProofSource("text", os.fsdecode(sys.stdin.buffer.read(PROOF_BYTES_MAX + 1)))
+    with failures():
+        return ProofSource("text", user_files.read_text("-", PROOF_BYTES_MAX))

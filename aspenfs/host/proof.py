@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.host import user_files
 from aspenfs.limits import KIB
 
 PROOF_BYTES_MAX: Final = 12 * KIB  # it must fit into a client's greeting
@@ -31,20 +32,19 @@ class ProofSource(NamedTuple):
         try:
             found = self._bytes()
             if len(found) > PROOF_BYTES_MAX:
-                raise errors.InvalidArgument(f"{self}: a proof has {PROOF_BYTES_MAX} bytes at most")
-            text = found.decode("utf-8-sig").rstrip("\r\n")
+                raise errors.TooLarge
+            text = user_files.decode(found, repr(self)).rstrip("\r\n")
         except OSError as error:
             raise errors.InvalidArgument(f"{self}: {error.strerror}") from None
-        except UnicodeError:
-            raise errors.InvalidArgument(f"{self}: the proof is not text") from None
+        except errors.TooLarge:
+            raise errors.InvalidArgument(f"{self}: a proof has {PROOF_BYTES_MAX} bytes at most") from None
         if not text:
             raise errors.InvalidArgument(f"{self} gives no proof: it is empty")
         return text
 
     def _bytes(self) -> bytes:
         if self.kind == "file":
-            with open(self.value, "rb") as file:
-                return file.read(PROOF_BYTES_MAX + 1)
+            return user_files.read_bytes(self.value, PROOF_BYTES_MAX)
         if self.kind == "command":
             return _output(self.value)
         return os.fsencode(os.environ.get(self.value, "") if self.kind == "env" else self.value)

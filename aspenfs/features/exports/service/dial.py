@@ -10,7 +10,6 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import trio
@@ -22,7 +21,8 @@ from aspenfs.cluster.peers.tls_stream import Broken, TlsStream, strict_context
 from aspenfs.features.exports.core import protocol
 from aspenfs.features.exports.core.credentials import ClientCredentials, fingerprint
 from aspenfs.features.exports.core.protocol import Attach, Attached, LoginAnswer, LoginRequest
-from aspenfs.limits import KIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
+from aspenfs.host import user_files
+from aspenfs.limits import KIB, MIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
 
 T = TypeVar("T")
 _HANDSHAKE_S: Final = 2.5  # a member that is stopped still accepts connections
@@ -95,9 +95,11 @@ async def _sign(stream: TlsStream, certificate: Sequence[str]) -> dict[str, Any]
 
     def sign(binding: bytes) -> tuple[tuple[bytes, ...], bytes]:
         try:
-            chain, key = (Path(name).read_bytes() for name in certificate)
+            chain, key = (user_files.read_bytes(name, MIB) for name in certificate)
         except OSError as error:
             raise errors.InvalidArgument(f"{error.filename}: {error.strerror}") from None
+        except errors.TooLarge as error:
+            raise errors.InvalidArgument(str(error)) from None
         return key_proof.sign(chain, key, binding)
 
     chain, signature = await trio.to_thread.run_sync(sign, stream.binding(), abandon_on_cancel=True)

@@ -16,8 +16,8 @@ from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions, completion_client, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
 from aspenfs.features.forge.cli import transport
+from aspenfs.host import user_files
 from aspenfs.limits import MIB
-from aspenfs.text import decode_text
 
 FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
 GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
@@ -104,14 +104,7 @@ def with_text(what: str) -> Callable[[Callback], Callback]:
 
 def read_text(file: IO[bytes]) -> str:
     with failures():
-        data = file.read(FILE_BYTES_MAX + 1)
-    name = getattr(file, "name", "-")
-    if len(data) > FILE_BYTES_MAX:
-        raise Failure(f"{name}: more than {FILE_BYTES_MAX} bytes", name="TooLarge")
-    try:
-        return decode_text(data)
-    except errors.InvalidArgument as error:
-        raise Failure(f"{name}: {error}", advice="save it as UTF-8", name="InvalidArgument") from None
+        return user_files.read_text(file, FILE_BYTES_MAX)
 
 
 def safe(text: str) -> str:

@@ -12,7 +12,8 @@ from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, failures, local_time, print_json
 from aspenfs.console.table import aligned, print_table
-from aspenfs.text import decode_text, json_bytes
+from aspenfs.host import user_files
+from aspenfs.text import json_bytes
 
 _POSITIVE: Final = click.IntRange(1, 2**63 - 1)
 _WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")
@@ -33,7 +34,7 @@ def _ask(settings: GlobalOptions, method: str, **params: Any) -> ControlResponse
 
 def _read(file: IO[bytes]) -> str:
     with failures():
-        return decode_text(file.read(_READ_BYTES_MAX))
+        return user_files.read_text(file, _READ_BYTES_MAX)
 
 
 def _line(text: str) -> str:

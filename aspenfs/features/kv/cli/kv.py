@@ -34,6 +34,7 @@ from aspenfs.console.output import (
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.cli.completion import KeyParam
+from aspenfs.host import user_files
 from aspenfs.kv.types import prefix_end
 from aspenfs.limits import CONTROL_DELETE_KEYS, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.text import json_bytes
@@ -134,9 +135,13 @@ def _warn_of_leftovers(key: bytes) -> None:
         leftover = f"is taken as it is; the file at that path has the key {escape_bytes(below)}"
     else:
         return
+    _warn(f"the key {escape_bytes(key)} {leftover}")
+
+
+def _warn(text: str) -> None:
     context = click.get_current_context(silent=True)
     if context is None or not context.find_root().meta.get("json"):
-        click.echo(f"aspen: the key {escape_bytes(key)} {leftover}", err=True)
+        click.echo(f"aspen: {text}", err=True)
 
 
 def _advice_for_missing(client: ControlClient, key: bytes) -> str:
@@ -158,19 +163,17 @@ def value_bytes(argument: str | None, file: str | None) -> bytes:
     if (argument is None) == (file is None):
         raise click.UsageError("Give the value as VALUE, or - to read it from stdin, or --file FILE.")
     if argument is not None and argument != "-":
-        value = os.fsencode(argument)
-    elif file is not None and file != "-":
-        with open(file, "rb") as source:
-            value = source.read(VALUE_BYTES_MAX + 1)
-    else:
-        value = sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
-    if len(value) > VALUE_BYTES_MAX:
+        if argument.startswith("@") and os.path.isfile(argument[1:]):  # Consul's way to name a file
+            _warn(f"the value is the text {argument!r} itself; --file reads a file")
+        return os.fsencode(argument)
+    try:
+        return user_files.read_bytes("-" if file is None else file, VALUE_BYTES_MAX)
+    except errors.TooLarge:
         raise Failure(
             f"the value is longer than {VALUE_BYTES_MAX} bytes, which is the most a key can hold",
             advice="keep it as a file below files/ of the mount",
             name="TooLarge",
-        )
-    return value
+        ) from None
 
 
 def record_json(record: KeyRecord) -> dict[str, Any]:
@@ -213,6 +216,9 @@ def get(
 
     Only on a terminal a line end is added, where the value has none.
     """
+    is_printed = user_files.output_descriptor(output) == 1
+    if output in ("json", "yaml") or (as_json and not is_printed):
+        raise click.UsageError("--output names a file for the bare value, such as ./json; --json prints JSON")
     name = key_bytes(key, key_base64)
     with failures(), settings.client() as client:
         record = client.get(name, revision=revision)
@@ -226,7 +232,7 @@ def get(
         value = record.value or b""
         if as_json:
             print_json(record_json(record))
-        elif output != "-":
+        elif not is_printed:
             with open(output, "wb") as target:
                 target.write(value)
         else:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import click
 
+from aspenfs import errors
 from aspenfs.client.keys import TxnResult, txn_result
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
@@ -20,6 +21,7 @@ from aspenfs.console.output import (
 )
 from aspenfs.features.kv.cli.kv import record_json
 from aspenfs.features.kv.cli.txn_parser import Body, parse
+from aspenfs.host import user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
 
@@ -81,14 +83,10 @@ def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
 
 def _read(file: str | None) -> bytes:
     size = CONTROL_FRAME_BYTES_MAX
-    if file is None or file == "-":
-        source = sys.stdin.buffer.read(size + 1)
-    else:
-        with open(file, "rb") as opened:
-            source = opened.read(size + 1)
-    if len(source) > size:
-        raise Failure(f"a transaction of more than {size} bytes", name="TxnTooLarge")
-    return source
+    try:
+        return user_files.read_bytes("-" if file is None else file, size)
+    except errors.TooLarge:
+        raise Failure(f"a transaction of more than {size} bytes", name="TxnTooLarge") from None
 
 
 def _show(result: TxnResult, operations: Sequence[Body], as_json: bool) -> None:

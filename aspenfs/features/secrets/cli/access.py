@@ -5,7 +5,6 @@ unsealing.
 import grp
 import os
 import pwd
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,10 +18,12 @@ from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.cli.secrets import ask
-from aspenfs.features.secrets.core.age.keys import read_identities, secret_text
+from aspenfs.features.secrets.core.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.features.secrets.core.age.x25519 import X25519Identity
 from aspenfs.features.secrets.core.seal.keyring import KEY_BYTES
+from aspenfs.host import user_files
 from aspenfs.host.system import SystemEntropy
+from aspenfs.limits import HTTP_JSON_BYTES_MAX
 
 _READS: Final = ("read", "list")
 _WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
@@ -136,6 +137,8 @@ def opener_add(settings: GlobalOptions, name: str, file: str) -> None:
     If there is no such file, it is made, with a new identity. For an identity that is elsewhere give its
     recipient, age1…, in place of FILE. An opener that has this NAME already is replaced, on all hosts.
     """
+    if file == "-":
+        raise click.UsageError("FILE cannot be standard input: give a file, or the recipient age1…")
     with failures():
         recipient = file if file.startswith("age1") else _recipient(Path(file))
     known: Sequence[str] = ()
@@ -167,7 +170,7 @@ def _recipient(file: Path) -> str:
         finally:
             os.close(directory)
     try:
-        return str(read_identities(file.read_bytes())[0].recipient)
+        return str(read_identities(user_files.read_bytes(file, KEYS_BYTES_MAX))[0].recipient)
     except errors.InvalidArgument as error:
         raise Failure(
             f"{file}: {error}",
@@ -234,11 +237,8 @@ def policy_show(settings: GlobalOptions, name: str) -> None:
 def policy_put(settings: GlobalOptions, name: str, file: str) -> None:
     """Write the policy NAME from FILE, or - for standard input. HCL or JSON."""
     with failures():
-        text = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
-    try:
-        ask(settings, "update", f"sys/policies/acl/{name}", {"policy": text.decode()})
-    except UnicodeDecodeError:
-        raise Failure(f"{file}: is not UTF-8 text", advice="save it as UTF-8") from None
+        text = user_files.read_text(file, HTTP_JSON_BYTES_MAX)
+    ask(settings, "update", f"sys/policies/acl/{name}", {"policy": text})
 
 
 @policy.command("rm")

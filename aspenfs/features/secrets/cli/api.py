@@ -3,7 +3,8 @@ names.
 """
 
 import json
-import sys
+import os
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -12,70 +13,83 @@ import click
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
 from aspenfs.features.secrets.cli.secrets import ask
-from aspenfs.host import strict_json
+from aspenfs.host import strict_json, user_files
+from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
 
 def read_fields(words: Sequence[str]) -> dict[str, Any]:
     """Parses `NAME=VALUE` arguments into fields. A value of `-` reads standard input, and `@FILE` reads a
     file.
 
-    A NAME without `=` prompts for the value. A single `-` reads all fields as a JSON object from standard
-    input.
+    A NAME without `=` prompts for the value. `-` or `@FILE` alone reads fields from a JSON object.
     """
-    if list(words) == ["-"]:
-        return _object(sys.stdin.buffer.read())
+    if sum(word.split("=", 1)[-1] in ("-", "@-", "@/dev/stdin") for word in words) > 1:
+        raise click.UsageError("standard input can be read only once")
     fields: dict[str, Any] = {}
     for word in words:
-        name, given, value = word.partition("=")
-        if not name:
-            raise click.UsageError(f"{word!r} is not NAME=VALUE")
-        if name in fields:
-            raise click.UsageError(f"{name} comes twice")
-        if not given:
-            value = click.prompt(name, hide_input=True, err=True)
-        elif value == "-":
-            value = _text(name, sys.stdin.buffer.read())
-        elif value.startswith("@"):
-            with failures(), open(value[1:], "rb") as source:
-                value = _text(name, source.read())
-        fields[name] = value
+        with failures():
+            some = _fields_of(word)
+        if twice := some.keys() & fields.keys():
+            raise click.UsageError(f"{min(twice)} comes twice")
+        fields |= some
     return fields
 
 
-def _object(text: bytes) -> dict[str, Any]:
+def _fields_of(word: str) -> dict[str, Any]:
+    name, given, value = word.partition("=")
+    if word == "-" or (word.startswith("@") and (not given or os.path.isfile(word[1:]))):
+        return _object(word.removeprefix("@"))
+    if not name:
+        raise click.UsageError(f"{word!r} is not NAME=VALUE")
+    if name.startswith("{") or (not given and re.search(r"[./]", name) and os.path.exists(name)):
+        raise click.UsageError("give NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -")
+    if not given:
+        return {name: click.prompt(name, hide_input=True, err=True)}
+    if value == "-" or value.startswith("@"):
+        return {name: _text(name, user_files.read_bytes(value.removeprefix("@"), CONTROL_FRAME_BYTES_MAX))}
+    return {name: value[1:] if value.startswith("\\@") else value}
+
+
+def _object(file: str) -> dict[str, Any]:
     try:
-        value = strict_json.loads(text)
+        value = strict_json.loads(user_files.read_text(file, CONTROL_FRAME_BYTES_MAX))
     except ValueError as error:
-        raise Failure(f"standard input is not JSON: {error}") from None
+        raise Failure(f"{user_files.name_of(file)} is not JSON: {error}") from None
     if not isinstance(value, dict):
-        raise Failure("standard input is not a JSON object")
+        raise Failure(f"{user_files.name_of(file)} is not a JSON object")
     return value
 
 
 def _text(name: str, value: bytes) -> str:
+    """Returns a value as text that has exactly these bytes, because a secret must come back unchanged."""
     try:
-        return value.decode()
+        text = value.decode()
     except UnicodeDecodeError:
         raise Failure(
-            f"{name}: is not text",
-            advice="send it as base64, or write the bytes into the file below secrets/",
+            f"{name}: is not text in UTF-8",
+            advice="save it as UTF-8, send it as base64, or write the bytes into the file below secrets/",
         ) from None
+    if text.startswith("\ufeff") or "\0" in text[:2]:
+        click.echo(f"aspen: {name} has a byte order mark or looks like UTF-16; it is sent as it is", err=True)
+    return text
 
 
-def show(response: Mapping[str, Any], field: str | None, as_json: bool) -> None:
+def show(response: Mapping[str, Any], field: str | None, as_json: bool, raw: bool = False) -> None:
     """Prints a response: its raw body, the one `field`, or all fields as a table or as JSON."""
     if response["body"] is not None:
         print_bytes([response["body"]])
         return
     data = response["auth"] or response["data"]
     if data is None:
+        if field is not None:
+            raise Failure(f"the request has succeeded, but its answer is empty: there is no field {field!r}")
         return
     if field is not None:
         if field not in data:
             raise Failure(f"there is no field {field!r}; there are {', '.join(data) or 'none'}")
         value = data[field]
         # Without `color`, click would remove escape sequences from what goes into a pipe.
-        click.echo(value if isinstance(value, str) else json.dumps(value), color=True)
+        click.echo(value if isinstance(value, str) else json.dumps(value), nl=not raw, color=True)
     elif as_json:
         print_json(data)
     else:
@@ -84,35 +98,58 @@ def show(response: Mapping[str, Any], field: str | None, as_json: bool) -> None:
             click.echo(f"{name:<{width}}  {value if isinstance(value, str) else json.dumps(value)}")
 
 
-_field = click.option("--field", metavar="NAME", help="Print this field alone, and a newline.")
+def _check_raw(context: click.Context, _: click.Parameter, raw: bool) -> bool:
+    if raw and not isinstance(context.params.get("field"), str):
+        raise click.UsageError("--raw needs --field")
+    return raw
+
+
+field_option = click.option(
+    "--field", metavar="NAME", is_eager=True, help="Print this field alone, and a newline."
+)
+raw_option = click.option("--raw", is_flag=True, callback=_check_raw, help="With --field: add no newline.")
 
 
 @click.command("read")
 @click.argument("path")
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
-@_field
+@field_option
+@raw_option
 @json_option
 @click.pass_obj
-def read(settings: GlobalOptions, path: str, fields: Sequence[str], field: str | None, as_json: bool) -> None:
+def read(
+    settings: GlobalOptions,
+    path: str,
+    fields: Sequence[str],
+    field: str | None,
+    as_json: bool,
+    raw: bool = False,
+) -> None:
     """Read PATH, such as pki/cert/ca or sys/mounts."""
-    show(ask(settings, "read", path, read_fields(fields)), field, as_json)
+    show(ask(settings, "read", path, read_fields(fields)), field, as_json, raw)
 
 
 @click.command("write")
 @click.argument("path")
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
-@_field
+@field_option
+@raw_option
 @json_option
 @click.pass_obj
 def write(
-    settings: GlobalOptions, path: str, fields: Sequence[str], field: str | None, as_json: bool
+    settings: GlobalOptions,
+    path: str,
+    fields: Sequence[str],
+    field: str | None,
+    as_json: bool,
+    raw: bool = False,
 ) -> None:
     """Write fields to PATH.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
-    showing what you type. A single - reads all fields as one JSON object from standard input.
+    showing what you type. @FILE or - alone reads fields from a JSON object.
     """
-    show(ask(settings, "update", path, read_fields(fields)), field, as_json)
+    show(ask(settings, "update", path, read_fields(fields)), field, as_json, raw)
 
 
 @click.command("list")

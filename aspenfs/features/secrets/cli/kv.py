@@ -10,7 +10,7 @@ from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.secrets.cli.api import read_fields, show
+from aspenfs.features.secrets.cli.api import field_option, raw_option, read_fields, show
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.secrets import ask
 
@@ -56,10 +56,13 @@ _versions = click.option(
 @click.command("get")
 @click.argument("path", type=SecretPath())
 @click.option("--version", type=int, default=0, help="Default: the newest.")
-@click.option("--field", metavar="NAME", help="Print this field alone, and a newline.")
+@field_option
+@raw_option
 @json_option
 @click.pass_obj
-def get(settings: GlobalOptions, path: str, version: int, field: str | None, as_json: bool) -> None:
+def get(
+    settings: GlobalOptions, path: str, version: int, field: str | None, as_json: bool, raw: bool = False
+) -> None:
     """Print the secret at PATH, such as secret/app/db."""
     missing = f"{path}: there is no version {version}" if version else f"{path}: no such secret"
     secret = Secret.at(settings, path)
@@ -78,7 +81,7 @@ def get(settings: GlobalOptions, path: str, version: int, field: str | None, as_
     if as_json and field is None:
         print_json(data)
     else:
-        show({"body": None, "auth": None, "data": data["data"]}, field, as_json)
+        show({"body": None, "auth": None, "data": data["data"]}, field, as_json, raw)
 
 
 @click.command("put")
@@ -93,7 +96,8 @@ def put(settings: GlobalOptions, path: str, fields: Sequence[str], cas: int | No
     """Write a new version of the secret at PATH; with KV version 1, replace its value.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
-    showing what you type, so that nothing secret stands on the command line.
+    showing what you type, so that nothing secret stands on the command line. @FILE or - alone reads fields
+    from a JSON object.
     """
     secret = Secret.at(settings, path)
     if cas is not None:

@@ -214,13 +214,18 @@ def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -
         click.echo(f"{name}: {state}{': ' if member['cause'] else ''}{member['cause']}")
 
 
+_LINE_BYTES_MAX = 4096
+
+
 def _next_share(given: int, needed: int) -> str | None:
     if sys.stdin.isatty():
         text: str = click.prompt(f"share {given + 1} of {needed}", hide_input=True, err=True)
         return text
-    for line in sys.stdin:
-        if line.strip():
-            return line.strip().rpartition(" ")[2]  # as `init` prints it: "share 1: …"
+    while line := sys.stdin.buffer.readline(_LINE_BYTES_MAX):  # the writer may keep the pipe open
+        if len(line) == _LINE_BYTES_MAX:
+            raise Failure(f"standard input: a line of {_LINE_BYTES_MAX} bytes is no share", name="TooLarge")
+        if text := line.replace(b"\0", b"").decode("ascii", "ignore").strip():  # also from UTF-16
+            return text.rpartition(" ")[2]  # as `init` prints it: "share 1: …"
     return None
 
 

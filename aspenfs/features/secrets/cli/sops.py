@@ -24,6 +24,7 @@ from aspenfs.features.secrets.cli.sops_keys import PLACES_HELP, identities, unwr
 from aspenfs.features.secrets.core.sops import creation_rules, file, flat_metadata, formats
 from aspenfs.features.secrets.core.sops.metadata import MasterKey, SopsMetadata
 from aspenfs.features.secrets.core.sops.selection import RULES, EncryptionRule
+from aspenfs.host import user_files
 from aspenfs.host.system import SystemClock, SystemEntropy
 
 _ENTROPY, _CLOCK = SystemEntropy(), SystemClock()
@@ -71,13 +72,7 @@ class _File:
         return found
 
     def read(self) -> bytes:
-        with (
-            contextlib.nullcontext(sys.stdin.buffer) if self.name == "-" else open(self.name, "rb") as source
-        ):
-            data = source.read(_BYTES_MAX + 1)
-        if len(data) > _BYTES_MAX:
-            raise errors.TooLarge(f"{self.name}: more than {_BYTES_MAX >> 20} MiB")
-        return data
+        return user_files.read_bytes(self.name, _BYTES_MAX)
 
     def open(self, keys: Sequence[str]) -> file.DecryptedSopsFile:
         data, found = self.read(), identities(keys, os.environ)
@@ -100,11 +95,15 @@ def _write(data: bytes, source: str, in_place: bool, output: str | None, mode: i
         raise click.UsageError("--in-place and --output do not go together")
     if in_place and source == "-":
         raise click.UsageError("stdin can not be written in place")
-    if in_place or output:
+    descriptor = None if in_place else user_files.output_descriptor(output or "-")
+    if descriptor is None:
         write_file(Path(output or source), data, mode)
-        return
-    print_bytes([data])
-    flush()
+    elif descriptor == 1:
+        print_bytes([data])
+        flush()
+    else:
+        with open(descriptor, "wb", closefd=False) as opened:
+            opened.write(data)
 
 
 def _options(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
@@ -212,7 +211,7 @@ def _metadata(
     if found is not None:
         path = os.path.relpath(os.path.abspath(name), found.parent.absolute())
         with contextlib.suppress(*([errors.NotFound] if groups else [])), _named(str(found)):
-            metadata = creation_rules.for_file(path, found.read_bytes(), groups)
+            metadata = creation_rules.for_file(path, user_files.read_bytes(found, _BYTES_MAX), groups)
     if metadata is None:
         metadata = creation_rules.metadata(groups, EncryptionRule())
     if chosen:
@@ -407,7 +406,7 @@ def _edited(name: str, plain: bytes, encrypted: Callable[[bytes], bytes]) -> byt
         path.write_bytes(plain)
         while True:
             run_editor(editor(os.environ), path)
-            text = path.read_bytes()
+            text = user_files.read_bytes(path, _BYTES_MAX)
             if text == plain:
                 return None
             try:

@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.age import file as age
 from aspenfs.features.secrets.core.age import keys
 from aspenfs.features.secrets.core.sops.metadata import MasterKey
+from aspenfs.host import user_files
 
 PLACES_HELP = """\b
 Identities come from all of these, unless --identity names files:
@@ -31,22 +32,26 @@ def identities(files: Sequence[str], environment: Mapping[str, str]) -> Sequence
     Raises InvalidArgument, which names the invalid source.
     """
     if files:
-        return [each for name in files for each in _read(name, Path(name).read_bytes())]
+        return [each for name in files for each in _read_file(name)]
     found: list[age.AgeIdentity] = []
     if text := environment.get("SOPS_AGE_KEY"):
         found += _read("SOPS_AGE_KEY", text.encode())
     if name := environment.get("SOPS_AGE_KEY_FILE"):
-        found += _read(name, Path(name).read_bytes())
+        found += _read_file(name)
     if command := environment.get("SOPS_AGE_KEY_CMD"):
         found += _read("SOPS_AGE_KEY_CMD", _printed(command))
     default = _configuration(environment) / "sops/age/keys.txt"
     if default.exists():
-        found += _read(str(default), default.read_bytes())
+        found += _read_file(str(default))
     return found
 
 
 def _configuration(environment: Mapping[str, str]) -> Path:
     return Path(environment.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+
+
+def _read_file(name: str) -> Sequence[age.AgeIdentity]:
+    return _read(name, user_files.read_bytes(Path(name), keys.KEYS_BYTES_MAX))
 
 
 def _read(place: str, data: bytes) -> Sequence[age.AgeIdentity]:

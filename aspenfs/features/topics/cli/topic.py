@@ -10,6 +10,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from aspenfs import errors
 from aspenfs.client.connection import ControlResponse
 from aspenfs.client.topics import TopicClient
 from aspenfs.console import output
@@ -20,6 +21,7 @@ from aspenfs.console.table import aligned, print_table
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli.input import InputRecord
 from aspenfs.features.topics.core import model
+from aspenfs.host import user_files
 
 if TYPE_CHECKING:
     from aspenfs.console.options import GlobalOptions
@@ -221,7 +223,10 @@ def _input(
     texts: Sequence[str], file: IO[bytes] | None, *, null: bool, is_text: bool, has_keys: bool
 ) -> Iterable[list[InputRecord]]:
     if file is not None:
-        return [[InputRecord(file.read(model.PAYLOAD_BYTES_MAX + 1), "message", 1)]]
+        try:
+            return [[InputRecord(user_files.read_bytes(file, model.PAYLOAD_BYTES_MAX), "message", 1)]]
+        except errors.TooLarge:
+            raise model.too_large() from None
     if texts:
         return [[InputRecord(os.fsencode(text), "message", number) for number, text in enumerate(texts, 1)]]
     if os.isatty(0):

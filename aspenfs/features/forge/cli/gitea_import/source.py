@@ -23,6 +23,8 @@ import urllib3
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.core.remotes import without_credentials
+from aspenfs.host import user_files
+from aspenfs.host.proof import PROOF_BYTES_MAX
 from aspenfs.limits import MIB
 
 TOKEN_VARIABLE: Final = "GITEA_TOKEN"
@@ -188,8 +190,7 @@ def _credentials(address: str, token_file: str | None) -> tuple[str, str]:
     that comes with a token.
     """
     if token_file is not None:
-        with click.open_file(token_file, "rb") as file:
-            token = file.read(65_536).decode("utf-8-sig", "replace").strip()
+        token = user_files.read_text(token_file, PROOF_BYTES_MAX).strip()
     elif not (token := os.environ.get(TOKEN_VARIABLE, "").strip()):
         asked, never_prompt = os.fsencode(f"url={address}\n\n"), {"GIT_TERMINAL_PROMPT": "0"}
         lines = run_git("/", "credential", "fill", stdin=asked, environment=never_prompt, quiet=True) or b""

@@ -1,0 +1,69 @@
+"""Reads the files that users give to commands, and recognises the names of open descriptors.
+
+Every read has a limit, because the wrong file may be huge or endless. Backups and lines to publish are
+streams, which are never in memory as a whole. No error repeats what was read.
+"""
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import IO, Final
+
+from aspenfs import errors
+
+_LINKS_MAX: Final = 40  # in one path, as in the kernel
+
+UserFile = str | Path | IO[bytes]  # the string "-" is standard input
+
+
+def name_of(file: UserFile) -> str:
+    """Returns the file's name for a message."""
+    name = str(file if isinstance(file, str | Path) else getattr(file, "name", "-"))
+    return "standard input" if name in ("-", "<stdin>") else name
+
+
+def read_bytes(file: UserFile, bytes_max: int) -> bytes:
+    """Returns a file's exact content. Raises TooLarge or OSError."""
+    if file == "-":
+        if sys.stdin is None:
+            raise OSError("standard input is closed")
+        file = sys.stdin.buffer
+    if isinstance(file, str | Path):
+        with open(file, "rb") as opened:
+            return read_bytes(opened, bytes_max)
+    if len(data := file.read(bytes_max + 1)) > bytes_max:
+        raise errors.TooLarge(f"{name_of(file)}: more than {bytes_max} bytes, which is the limit")
+    return data
+
+
+def read_text(file: UserFile, bytes_max: int) -> str:
+    """Returns a file's text, as `decode` does. Raises TooLarge, InvalidArgument or OSError."""
+    return decode(read_bytes(file, bytes_max), name_of(file))
+
+
+def decode(data: bytes, name: str) -> str:
+    """Decodes UTF-8, UTF-16 or UTF-32, and drops a byte order mark. Raises InvalidArgument.
+
+    Without a mark, the zeros in the first characters show the encoding.
+    """
+    try:
+        return data.decode(json.detect_encoding(data)).lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        raise errors.InvalidArgument(
+            f"{name}: not text: byte {error.start} is not {error.encoding.upper()}; save it as UTF-8"
+        ) from None
+
+
+def output_descriptor(name: str) -> int | None:
+    """Returns the descriptor that an output such as -, /dev/stdout or /dev/fd/3 means, or None for a file."""
+    if name == "-":
+        return 1
+    for _ in range(_LINKS_MAX):
+        if not os.path.islink(name):
+            break
+        directory, last = os.path.split(name)
+        if os.path.realpath(directory) == os.path.realpath("/proc/self/fd"):
+            return int(last)
+        name = os.path.join(directory, os.readlink(name))
+    return None

@@ -1,0 +1,115 @@
+"""Commands as users of other programs type them, with wrong files, and with answers that get lost."""
+
+import json
+import socket
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from aspenfs.client import connection
+from tests.cli.calling import REFUSED, UNREACHABLE, USAGE, Aspen
+from tests.mount.mounting import BIN, Mount
+
+
+@pytest.fixture(scope="module")
+def node():
+    mount = Mount()
+    try:
+        Aspen(mount.start().state)("secrets init --shares 1 --threshold 1")
+        yield mount
+    finally:
+        mount.close()
+
+
+@pytest.fixture
+def aspen(node, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    node.extend()
+    yield Aspen(node.state)
+    node.rest()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_text_is_read_however_it_was_saved(aspen, encoding):
+    Path("db.json").write_text('{"user": "é"}\r\n', encoding)
+    aspen(r"secrets put secret/db @db.json 'chat=\@ops'", stdin="the next line\n")
+    assert json.loads(aspen("secrets get secret/db --json"))["data"] == {"user": "é", "chat": "@ops"}
+    assert aspen("secrets get secret/db --raw --field user") == "é"
+    policy = 'path "é" { capabilities = ["read"] }'
+    aspen("secrets policy put p -", stdin=policy.encode(encoding))
+    assert aspen("secrets read sys/policies/acl/p --field policy --raw") == policy
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "backup list",
+        "kv get k -o json",
+        "secrets opener add boot -",
+        "secrets put secret/x a=- b=-",
+        "secrets put secret/x db.json",
+        """secrets put secret/x '{"key": "YQ=="}'""",
+        "secrets get secret/x --raw",
+    ],
+)
+def test_a_line_that_means_something_else_is_refused(aspen, line):
+    Path("db.json").touch()
+    assert "No such option" not in aspen(line, USAGE, stdin="the next line\n")
+    assert list(Path().iterdir()) == [Path("db.json")]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "secrets put secret/x value=@large",
+        "secrets put secret/x @large",
+        "secrets policy put x large",
+        "secrets opener add x large",
+        "backup --recipients-file large out",
+        "backup --verify --identity large out",
+    ],
+)
+def test_a_wrong_large_file_is_named_with_the_limit(aspen, line):
+    with open("large", "wb") as file:
+        file.truncate(32 << 20)
+    assert "large: more than" in aspen(line, REFUSED)
+
+
+@pytest.mark.parametrize("output", ["link | cat >out", "link >out", "/dev/fd/3 3>out", "- >out 2>&1"])
+def test_a_backup_to_a_descriptor_is_whole(node, aspen, output):
+    Path("link").symlink_to("/proc/self/fd/1")  # like /dev/stdout, which a failure would replace
+    subprocess.run(f"{BIN}/aspen --state-dir {node.state} backup --force {output}", shell=True, check=True)
+    assert "is whole" in aspen("backup --verify out")
+
+
+@contextmanager
+def losing_the_answer(word):
+    """Ends the connection in place of the first answer that has `word`."""
+    receive, lost = connection._receive_frame, []
+
+    def lose(source):
+        if word in repr(message := receive(source)) and not lost:
+            lost.append(message["result"])
+            raise ConnectionResetError
+        return message
+
+    with patch.object(connection, "_receive_frame", lose):
+        yield lost
+    assert lost
+
+
+def test_a_lost_answer_makes_no_second_ticket_version_or_key(aspen):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with losing_the_answer("aspen1-") as lost:
+        assert aspen(f"ticket create --listen 127.0.0.1:{port} --json").count(lost[0]["ticket"])
+    assert aspen("ticket list --json").count('"id"') == 1
+    with losing_the_answer("created_time"):
+        assert aspen("secrets put secret/once a=1") == "version 1\n"
+    aspen("secrets write transit/keys/k")
+    with losing_the_answer("result"):
+        assert "may or may not" in aspen("secrets write transit/keys/k/rotate", UNREACHABLE)
+    assert aspen("secrets read transit/keys/k --field latest_version") == "2\n"
