@@ -61,7 +61,7 @@ class SimReleases:
             self._plan()
 
     def _raise_level(self, process: SimProcess) -> None:
-        if not process.replica.alone:
+        if process.raft.configuration.members != {process.node}:
             try:
                 process.raise_level(lambda node: self._cluster.machines[node].knows_level)
                 process.replica.pump()
