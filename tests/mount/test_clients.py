@@ -15,7 +15,7 @@ import pytest
 from aspenfs.features.exports.core import credentials
 from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import BIN, ROOT, kill_with_keeper, wait_for
+from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper, wait_for
 from tests.mount.networks import without_mounts
 from tests.sizes import sized
 from tools.harness.fixtures import Loopback
@@ -163,6 +163,7 @@ aspen restart $BASE/two | grep -c "^$BASE/two is served"
 aspen status $BASE/two --json | grep -o '"takeovers": *[0-9]*' | tr -d ' '
 aspen kv get key 2>&1 | grep -c 'is a client'
 ls -A /var/lib
+cat /run/aspenfs/*/keeper.pid > $BASE/keepers
 umount $BASE/one $BASE/two
 """
 
@@ -183,6 +184,9 @@ def test_fstab_mounts_clients_that_the_commands_find_without_a_state_directory(
     try:
         command = ["unshare", "--mount", "bash", "-c", without_mounts() + FSTAB]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90)
+        # Without its helper, umount(8) returns while the daemons remove their files. The keepers end last.
+        one, two = map(int, (host.base / "keepers").read_text().split())
+        assert wait_for(lambda: not (alive(one) or alive(two)), 60)
     finally:
         for directory in host.base.glob("run/aspenfs/*"):
             kill_with_keeper(directory)

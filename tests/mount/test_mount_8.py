@@ -30,7 +30,7 @@ def shell() -> Iterator[Shell]:
         whole = f"""
             {without_mounts()}
             mount --bind {helpers} "$(readlink -f /sbin)"
-            ended() {{ while [ -e $S/daemon.pid ]; do sleep 0.05; done; }}
+            ended() {{ while [ -e $S/daemon.pid -o -e $S/keeper ]; do sleep 0.05; done; }}
             trap 'umount $M 2>/dev/null; ended' EXIT
             {script}
         """
