@@ -3,6 +3,7 @@
 import os
 import stat
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.copying import copy_file_range
-from tests.mount.mounting import wait_for
+from tests.mount.mounting import Mount, wait_for
 from tests.mount.places import Place
 from tests.mount.posix.calls import (
     COARSE_CLOCK,
@@ -406,17 +407,23 @@ def test_statvfs_is_plausible(here: Path) -> None:
     os.close(descriptor)
 
 
-def test_inodes_are_counted(place: Place) -> None:
-    before = os.statvfs(place.path).f_ffree
-    for number in range(10):
-        touch(place.path / f"{number}")
-    after = os.statvfs(place.path).f_ffree
-    if place.is_aspen:  # on the machine's ext4 others make files too
-        assert after == before - 10
-    os.unlink(place.path / "3")
-    if place.is_aspen:
+def test_inodes_are_counted(mount: Mount) -> None:
+    """Not on the machine's ext4, where others make files too."""
+    files = mount.mountpoint / "files"
+
+    def is_exact() -> bool:
+        directory = Path(tempfile.mkdtemp(dir=files))
+        before = os.statvfs(files).f_ffree
+        for number in range(10):
+            touch(directory / f"{number}")
+        after = os.statvfs(files).f_ffree
+        os.unlink(directory / "3")
         # The inode counts until its RELEASE, which the kernel sends after close(2) has returned.
-        assert wait_for(lambda: os.statvfs(place.path).f_ffree == before - 9, 60)
+        assert wait_for(lambda: os.statvfs(files).f_ffree > after, 60)
+        return (after, os.statvfs(files).f_ffree) == (before - 10, before - 9)
+
+    # A cluster frees a removed inode a second or two later, so those of earlier tests can spoil an attempt.
+    assert wait_for(is_exact, 60)
 
 
 def test_df_works(here: Path) -> None:
