@@ -1,4 +1,4 @@
-"""Imports that were written against release 0.2.0. If one fails here, add a line to aspenfs/moved.txt."""
+"""Imports that were written against a release. If one fails here, add a line to aspenfs/moved.txt."""
 
 import ast
 import importlib
@@ -12,12 +12,12 @@ import pytest
 from aspenfs import moved
 
 COMPAT = Path(__file__).parent / "compat"
-WHEEL = COMPAT / "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl"
+WHEELS = [COMPAT / f"aspenfs-{release}.dev0-py3-none-linux_x86_64.whl" for release in ("0.2.0", "0.3.0")]
 
 
-def released():
+def released(file):
     """Returns the public classes and functions of each module of the release."""
-    with zipfile.ZipFile(WHEEL) as wheel:
+    with zipfile.ZipFile(file) as wheel:
         return {
             path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): [
                 node.name
@@ -45,7 +45,8 @@ def python(code, *options):
 def test_each_released_class_and_function_is_found_or_listed_as_removed():
     missing = {
         f"{module}.{name}"
-        for module, names in released().items()
+        for wheel in WHEELS
+        for module, names in released(wheel).items()
         for name in names
         if not is_found(module, name)
     }

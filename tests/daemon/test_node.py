@@ -21,11 +21,13 @@ from tests.features.forge.hosted import in_trio
 
 
 @contextmanager
-def opened(path: Path, name: str = "demo") -> Generator[Node, None, None]:
+def opened(path: Path, name: str = "demo", options: str = "") -> Generator[Node, None, None]:
     """Closes the stores also if the constructor fails, which ends the process of a daemon."""
     node = Node.__new__(Node)
     try:
-        Node.__init__(node, parse_mount(name, str(path / "mnt"), [], environ={}, uid=0), StateDirectory(path))
+        Node.__init__(
+            node, parse_mount(name, str(path / "mnt"), [options], environ={}, uid=0), StateDirectory(path)
+        )
         yield node
     finally:
         with closing(node.chunk_store):

@@ -2,6 +2,7 @@
 
 import compileall
 import functools
+import re
 import shutil
 import subprocess
 import tempfile
@@ -44,15 +45,17 @@ def upgrade(node: Mount) -> None:
     node.environment["PYTHONPATH"] = str(ROOT)
 
 
-def unpack_state(directory: Path) -> None:
-    """Makes `directory`, which is not there yet, the state directory that release 0.1.0 has written."""
-    above = directory.parent
-    subprocess.run(["tar", "--sparse", "-xJf", COMPAT / "state-61cef80.tar.xz", "-C", above], check=True)
-    (above / "stateref").rename(directory)
+def unpack_state(directory: Path, commit: str = "61cef80") -> None:
+    """Makes `directory`, which is not there yet, the state directory that a release has written."""
+    with tempfile.TemporaryDirectory(dir=directory.parent) as unpacked:
+        subprocess.run(
+            ["tar", "--sparse", "-xJf", COMPAT / f"state-{commit}.tar.xz", "-C", unpacked], check=True
+        )
+        next(Path(unpacked).rglob("wal")).parent.rename(directory)
 
 
-def unpack_second_state(directory: Path) -> None:
-    """Makes `directory`, which is not there yet, the state directory that release 0.2.0 has written."""
-    directory.mkdir(mode=0o700)
-    archive = COMPAT / "state-d8a8600.tar.xz"
-    subprocess.run(["tar", "--sparse", "--strip-components=2", "-xJf", archive, "-C", directory], check=True)
+def surface(kind: str) -> list[str]:
+    """Returns the items of one kind, such as `option`, that release 0.3.0 offers to scripts."""
+    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.3.0.txt").read_text())
+    assert items
+    return items

@@ -11,12 +11,12 @@ import pytest
 
 from aspenfs.host import installed
 from aspenfs.kv import levels
-from tests.mount import releases
+from tests.mount import forking, releases
 from tests.mount.cluster.test_catching_up import WHOLE_STATE
 from tests.mount.cluster.test_delegations import ACCEPTED, held_directory
 from tests.mount.clusters import Cluster, Node
 from tests.mount.releases import Release, upgrade
-from tests.sizes import long_only
+from tests.sizes import cases, long_only
 
 pytestmark = pytest.mark.mount
 REFUSED = "install the release there that the members run"
@@ -165,6 +165,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     cluster.wait_healthy()
 
 
+@long_only
 def test_way_back_is_open_while_one_member_has_the_old_release(
     own_cluster: Cluster, old_release: Release
 ) -> None:
@@ -191,6 +192,7 @@ def test_way_back_is_open_while_one_member_has_the_old_release(
     assert first.aspen("check").decode().endswith("clean\n")
 
 
+@long_only
 def test_state_goes_as_a_whole_from_either_release_to_the_other(
     own_cluster: Cluster, old_release: Release
 ) -> None:
@@ -261,13 +263,14 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
     assert stranger.sh("cat files/note") == "without it\n"
 
 
-def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: Cluster) -> None:
+@pytest.mark.parametrize(("unpack", "old_level"), cases((releases.THIRD, 4), long=[(releases.SECOND, 3)]))
+def test_a_cluster_is_upgraded_one_host_at_a_time(own_cluster: Cluster, unpack, old_level: int) -> None:
     first, second, last = cluster = own_cluster
-    with closing(releases.SECOND()) as release:
+    with closing(unpack()) as release, forking.serving(release.path):
         for node in cluster:
             release.used_by(node)
         cluster.start()
-        wait_level(cluster, levels.TRASH)
+        wait_level(cluster, old_level)
         share = json.loads(first.aspen("secrets", "init", "--shares", "1", "--threshold", "1", "--json"))
         upgrade(first)
         restart(first, cluster)
@@ -283,21 +286,30 @@ def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: 
         check_events_work(first, last)
         assert share_locks(first, last)
         assert len(set(cluster.digests().values())) == 1
-        assert (level(first), to_upgrade(first)) == (levels.TRASH, ["n2", "n3"])
-        for words in ("sys/auth/userpass type=userpass", "sys/mounts/ssh type=ssh", "identity/entity name=a"):
-            assert "on n2, n3" in first.refused("secrets", "write", *words.split())
+        assert (level(first), to_upgrade(first)) == (old_level, ["n2", "n3"])
         write(first, "sys/auth/approle", type="approle")
         write(first, "auth/approle/role/job", role_id="job")
         secret_id = write(first, "auth/approle/role/job/secret-id")["data"]["secret_id"]
         login = partial(write, path="auth/approle/login", role_id="job", secret_id=secret_id)
         for maker, user in ((first, last), (last, first)):
             write(user, "auth/token/renew", token=login(maker)["auth"]["client_token"])
-        assert "on n2, n3" in first.refused("snapshot", "create")
-        assert "on n2, n3" in first.refused("snapshot", "schedule", "daily=7")
         first.aspen("forge", "create", "large")
         oid = hashlib.sha256(b"x").hexdigest()
         store = f"cd forge/large.git/lfs; printf x > tmp/x; mv tmp/x objects/{oid[:2]}/{oid[2:4]}/{oid}"
-        assert first.sh(f"{store} || echo refused") == "refused\n"
+        if old_level < levels.SNAPSHOTS:
+            for words in (
+                "sys/auth/userpass type=userpass",
+                "sys/mounts/ssh type=ssh",
+                "identity/entity name=a",
+            ):
+                assert "on n2, n3" in first.refused("secrets", "write", *words.split())
+            assert "on n2, n3" in first.refused("snapshot", "create")
+            assert "on n2, n3" in first.refused("snapshot", "schedule", "daily=7")
+            assert first.sh(f"{store} || echo refused") == "refused\n"
+        else:
+            for maker, user in ((first, last), (last, first)):
+                maker.aspen("snapshot", "create", f"n{maker.number}")
+                assert user.sh(f"cat .snapshots/n{maker.number}/kv/by-1") == "kv\n"
         for node in (second, last):
             upgrade(node)
             restart(node, cluster)

@@ -6,6 +6,7 @@ import re
 import shutil
 import sys
 import tempfile
+import zipfile
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -32,6 +33,7 @@ from tests.features.forge.gits import commit, run
 from tests.features.forge.packs import pack_of
 from tests.features.forge.teams import ADMIN, MAIN, in_team
 from tests.features.secrets.core.cores import Secrets
+from tests.mount.releases import COMPAT, THIRD
 
 SSH = """#!/bin/sh
 for SSH_ORIGINAL_COMMAND; do :; done
@@ -140,6 +142,18 @@ async def test_git_clones_pushes_and_reads_the_reason_of_a_refusal(team, tmp_pat
         assert "top/f" in await host.git(work, "archive", "--remote=origin", "--prefix=top/", "b")
         await host.git(work, "push", "origin", ":b")
         assert not team.ref("refs/heads/b")
+
+
+@in_team
+async def test_the_relay_of_either_release_takes_the_arguments_in_a_hosts_sshd_config(team, tmp_path):
+    released = zipfile.Path(COMPAT / THIRD.args[0], "aspenfs/cli/git_shell.py").read_text()
+    async with serving(team, tmp_path) as host:
+        variables = {"SSH_USER_AUTH": f"{tmp_path}/key", "SSH_ORIGINAL_COMMAND": "git-upload-pack 'r.git'"}
+        start = partial(trio.run_process, capture_stdout=True, stdin=pkt_line.FLUSH)
+        for program in (["-m", "aspenfs.cli.git_shell"], ["-c", released]):
+            relay = [sys.executable, "-I", *program, str(host.socket.path), str(os.geteuid())]
+            assert (await start([*relay, host.key.split()[1]])).stdout.decode() == f"restrict {host.key}\n"
+            assert f"{team.first} refs/heads/main" in (await start(relay, env=variables)).stdout.decode()
 
 
 @in_team
