@@ -273,6 +273,21 @@ def test_a_directory_that_is_opened_after_its_loss_reports_it_at_fsync() -> None
     with_holder(test)
 
 
+@pytest.mark.parametrize(("mode", "call"), [("wsync", "create"), ("nowsync", "rename")])
+def test_a_successor_reports_a_lost_name_at_the_fsync_of_its_directory(mode: str, call: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        directory = (await a.tree.lookup(1, b"d")).ino
+        if call == "create":
+            await a.tree.create(directory, b"new", 0o644, os.O_WRONLY, CALLER)
+        else:
+            await a.tree.rename(1, b"f", directory, b"new", 0)
+        a.tree.gate.take_over()
+        with pytest.raises(errors.Lost):
+            await a.tree.open_directory(directory).sync(False)
+
+    with_holder(test, mode)
+
+
 def test_the_operator_gets_count_and_paths_of_a_loss(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

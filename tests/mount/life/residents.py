@@ -293,7 +293,7 @@ class Renamer(Program):
         return found.keys() <= names and set(found.values()) <= contents
 
     def sync(self) -> None:
-        self.call(NAME if NAME in self.job.defers else PLAIN, os.fsync, self.directory)
+        self.call(NAME if NAME in self.job.defers else WRITE, os.fsync, self.directory)
 
     def look(self) -> dict[str, bytes | None]:
         if self.call(PLAIN, os.getcwd) != str(self.home):

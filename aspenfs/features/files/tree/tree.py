@@ -268,7 +268,7 @@ class FilesTree(Tree):
         self.removers.note_writer(ino, caller)
         try:
             _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
-            await self.gate.leave(ino, close_follows=closes_later(flags))
+            await self.gate.leave(ino, close_follows=closes_later(flags), parent=parent)
         except BaseException:
             self.open_files.released(handle)
             raise
@@ -348,7 +348,7 @@ class FilesTree(Tree):
         removed = await rename(self.names, parent, name, new_parent, new_name, flags, owner)
         if removed is not None:
             self._removed(removed)
-        await self.gate.leave(parent)
+        await self.gate.leave(parent, parent=new_parent)
 
     async def replace_together(
         self, parent: int, new_parent: int, moved: Sequence[bytes], replaced: Sequence[bytes]
