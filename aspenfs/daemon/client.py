@@ -225,7 +225,7 @@ class Client:
     async def _finish(self, *, hands_over: bool) -> None:
         """Waits for the writes that are on their way. For a successor the session stays at the member."""
         with trio.move_on_after(_LAST_CALLS_S):
-            while self._link.is_busy and (hands_over or self._link.is_connected):
+            while self._link.has_changes if hands_over else self._link.is_busy and self._link.is_connected:
                 await pause()
             if not hands_over:
                 await self._link.detach()

@@ -292,7 +292,7 @@ class Node:
                 nursery.start_soon(stop_at_signals, self._unmount)
                 nursery.start_soon(self.events.run)
                 if takeover is not None:
-                    nursery.start_soon(takeover.listen, self.stop.set, self._keeper_gone)
+                    nursery.start_soon(takeover.listen, self._hand_over, self._keeper_gone)
                     takeover.begin_serving()
                 if not self._is_kept:  # programs wait for a successor
                     gc.collect()
@@ -351,6 +351,11 @@ class Node:
             log.warning("taking over without the other nodes: %s", error)
             return not self.takeover.follows_crash
         return True
+
+    def _hand_over(self) -> None:
+        if (tier := self.chunks.objects.tier) is not None:
+            tier.admit_writers()
+        self.stop.set()
 
     def _stays(self) -> bool:
         # After a fault of the disk, changes that have returned may be gone: the programs must learn that.

@@ -19,12 +19,13 @@ import trio
 from aspenfs import errors
 from aspenfs.fuse import tap
 from aspenfs.fuse.listing_ages import ListingAges
+from aspenfs.fuse.slots import SYNCING
 from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.permissions import in_group
-from aspenfs.vfs.tree import Attr, Caller, NeverThere, NumberedCaller, SetAttr
+from aspenfs.vfs.tree import Attr, Caller, NeverThere, NumberedCaller, OpenFile, SetAttr
 
 log = logging.getLogger(__name__)
 
@@ -118,6 +119,7 @@ class Operations(pyfuse3.Operations):
         timeouts = filesystem.coherence.timeouts
         self.listed = ListingAges(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
         self.endless = StreamingFiles(filesystem.inodes.table("polled"))
+        self._syncing: dict[int, int] = filesystem.inodes.table(SYNCING)
         self._negative: dict[float, pyfuse3.EntryAttributes] = {}
 
     # --- attributes ---
@@ -332,7 +334,11 @@ class Operations(pyfuse3.Operations):
     @errors_to_errno
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         file = self.fs.file(fh)
-        file.request, syncs = tap.unique(), self.show.sync
+        request, syncs = tap.unique(), self.show.sync
+        if written := self._syncing.get(request):  # by the previous daemon
+            await self._sync(request, file, file.sync(True), written)
+            return written
+        file.request = request
         _, _, _, flags, _, open_flags = tap.arguments(WRITE_IN)
         mapped, unprivileged = bool(flags & WRITE_CACHE), bool(flags & WRITE_KILL_SUIDGID or tap.header().uid)
         if not mapped:
@@ -345,19 +351,36 @@ class Operations(pyfuse3.Operations):
         finally:
             self.fs.announce_write(fh)
         if syncs:
-            await file.sync(True)
+            await self._sync(request, file, file.sync(True), written)
         return written
+
+    async def _sync(self, request: int, file: OpenFile, sync: Awaitable[None], written: int = 0) -> None:
+        """Awaits the last step of a request. A handover leaves it to the successor if the file allows that,
+        since it may wait for an object store.
+        """
+        if file.is_sync_repeatable:
+            self._syncing[request] = written
+        try:
+            await sync
+        except errors.AspenError as error:
+            self._syncing[request] = -error.errno
+            raise
+        finally:
+            if tap.is_replying():
+                self._syncing.pop(request, None)
 
     @errors_to_errno
     async def flush(self, fh: int) -> None:
         unlocked = self.fs.closed(fh, tap.arguments(FLUSH_IN)[3])
-        await self.fs.file(fh).flush(tap.header().pid)
+        file, header = self.fs.file(fh), tap.header()
+        await self._sync(header.unique, file, file.flush(header.pid))
         if unlocked is not None:
             await unlocked.wait()
 
     @errors_to_errno
     async def fsync(self, fh: int, datasync: bool) -> None:
-        await self.fs.file(fh).sync(datasync)
+        file = self.fs.file(fh)
+        await self._sync(tap.unique(), file, file.sync(datasync))
 
     @errors_to_errno
     async def release(self, fh: int) -> None:

@@ -19,8 +19,9 @@ from aspenfs.fuse.slots import Slots
 log = logging.getLogger(__name__)
 
 LAST_REQUESTS_S: Final = 30.0  # a request that lacks a majority fails after ten, and then perhaps another one
-_LAST_READS_S: Final = 0.5  # that a handover waits for a slow read, such as one that runs git
+_LAST_READS_S: Final = 0.5  # that a handover waits for a slow read or sync, as from an object store
 _DRAINED_S: Final = 0.002  # between two looks at the slots during a handover
+_READS_S: Final = 0.02  # between two looks at the inherited reads
 READ_AHEAD_KIB: Final = 1024  # one READ per MiB instead of eight (reference measurement: +30 %)
 
 
@@ -75,7 +76,7 @@ async def serve(
             if inherited is None:
                 nursery.start_soon(_announce, mountpoint, ready)
             else:
-                _take_over(inherited, operations, notifier)
+                _take_over(inherited, operations, notifier, nursery)
                 ready()
             nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier)
             log.info("serving mountpoint=%s hook=%s workers=%d", mountpoint, hooked, loop.WORKERS)
@@ -99,14 +100,25 @@ def _stays(keeping: Keeping | None) -> bool:
     return keeping is not None and keeping.stays() and tap.is_connected()
 
 
-def _take_over(keeping: Keeping, operations: Operations, notifier: Notifier) -> None:
+def _take_over(keeping: Keeping, operations: Operations, notifier: Notifier, nursery: trio.Nursery) -> None:
     """Deals with the requests of the previous daemon, and with the caches that it did not invalidate."""
     doubt = notifier.expire_entry if expiry.is_supported() else notifier.invalidate_entry
     for parent, name in keeping.slots.take_over(after_crash=keeping.follows_crash):
         doubt(parent, name)
     loop.read_repeats_first()
     operations.endless.wake_inherited()
+    cached = (handle.inode for handle in operations.fs.handles.values() if not handle.target.direct_io)
+    being_read = operations.fs.coherence.being_read
+    being_read |= keeping.slots.inodes_being_read().intersection(cached)
+    nursery.start_soon(_follow_reads, being_read, keeping.slots)
     operations.fs.invalidate_inherited()
+
+
+async def _follow_reads(inodes: set[int], slots: Slots) -> None:
+    """Removes each file from the set when no READ of it is under way."""
+    while inodes:
+        await trio.sleep(_READS_S)
+        inodes &= slots.inodes_being_read()
 
 
 def _unmount(mountpoint: str, connection: int | None, notifier: Notifier, *, is_inherited: bool) -> None:

@@ -22,6 +22,9 @@ from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
 log = logging.getLogger(__name__)
 
 SLOTS_MAX: Final = 16_384  # as in tap.c; nearly all of them are for callers that wait for a lock
+# The table of the requests that only wait for a commit or an upload. A WRITE has the number of its bytes,
+# and a request whose error could not be sent has the negated errno.
+SYNCING: Final = "syncing"
 _LEDGER_HALF_BYTES: Final = 4 << 30  # only the pages in use take memory
 # struct shared of tap.c: slots in use, bytes of one, and the ledger's end when the last request was read.
 _SHARED: Final = struct.Struct("=IIQ")
@@ -30,7 +33,7 @@ _PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")  # of a request;
 
 _FORGETS: Final = frozenset({2, 42})
 _UNANSWERED: Final = _FORGETS | {36}  # INTERRUPT
-_OPEN, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 14, 16, 21, 24, 33
+_OPEN, _READ, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 14, 15, 16, 21, 24, 33
 # They may wait for a request that is not read yet, and can be repeated: SETLK, SETLKW, READDIRPLUS, LSEEK.
 _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
 # LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, OPENDIR, GETLK, STATX
@@ -78,6 +81,7 @@ class Slots:
         _, self._slot_bytes, read_at = _SHARED.unpack_from(self._memory)
         self._has_new_forget = read_at == _U64.unpack_from(self._ledger_memory)[0]  # nothing recorded since
         self.ledger = Ledger(memoryview(self._ledger_memory), self._is_waiting, self._discard)
+        self._syncing = self.ledger.table(SYNCING)
         tap.share(_address(self._memory), _address(self._ledger_memory))
 
     def _discard(self, start: int, length: int) -> None:
@@ -108,8 +112,8 @@ class Slots:
     # --- handing over ---
 
     def is_drained(self, *, of_reads: bool) -> bool:
-        """Whether all changes, and with `of_reads` all reads, are answered, except the requests that are
-        always left to the successor.
+        """Whether all changes, and with `of_reads` all reads and syncs, are answered, except the requests
+        that are always left to the successor.
         """
         return all(
             header.opcode in _LEFT_TO_SUCCESSOR or (not of_reads and self._only_reads(number, header))
@@ -118,11 +122,14 @@ class Slots:
 
     def _only_reads(self, number: int, header: tap.FuseInHeader) -> bool:
         if header.opcode != _OPEN:
-            return header.opcode in _READS
+            return header.opcode in _READS or header.unique in self._syncing
         flags = struct.unpack_from("=I", self._memory, self._offset(number) + tap.ARGUMENTS)[0]
         return not flags & (os.O_ACCMODE | os.O_TRUNC)
 
     # --- taking over ---
+
+    def inodes_being_read(self) -> set[int]:
+        return {header.inode for _, header in self._requests() if header.opcode == _READ}
 
     def take_over(self, *, after_crash: bool) -> list[tuple[int, bytes]]:
         """Has the requests of the previous daemon read again, in their order. One that may already have had
@@ -141,15 +148,19 @@ class Slots:
                     repeated.append((0, number))
             elif not self._is_waiting(header.unique):
                 continue
+            elif (outcome := self._syncing.get(header.unique, 0)) < 0:
+                tap.reply(header.unique, error=-outcome)
             elif after_crash and opcode != _SETLKW and self._memory[_REPEATED_AT + number]:
                 log.error("a request may have ended two daemons: opcode=%d inode=%d", opcode, header.inode)
                 failed.append(header.unique)
-            elif _may_happen_twice(opcode, arguments):
+            elif _may_happen_twice(opcode, arguments) and not outcome:
                 log.warning("a change under way may have happened: opcode=%d inode=%d", opcode, header.inode)
                 failed.append(header.unique)
                 names += _names(header, arguments)
             else:
                 repeated.append((header.unique, number))
+        for unique in self._syncing.keys() - dict(repeated).keys():
+            del self._syncing[unique]
         for unique in failed:
             tap.reply(unique, error=errno.EIO)
         for number in set(range(used + 1)).difference(number for _, number in repeated):

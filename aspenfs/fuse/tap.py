@@ -72,6 +72,7 @@ _library.tap_invalidate.argtypes = ctypes.c_int, ctypes.c_void_p, ctypes.c_int
 _head: Final = memoryview((ctypes.c_ubyte * 128).in_dll(_library, "tap_head")).cast("B")
 _unique: Final = ctypes.c_uint64.from_buffer(_head, 8)
 _fd: Final = ctypes.c_int.in_dll(_library, "tap_fd")
+_is_mute: Final = ctypes.c_int.in_dll(_library, "tap_is_mute")
 _taker: Any = None  # the library keeps its address
 
 
@@ -186,7 +187,11 @@ def stop_reading() -> None:
 
 def stop_replying() -> None:
     """Drops all further replies, which leaves their requests in the slots, for a successor."""
-    ctypes.c_int.in_dll(_library, "tap_is_mute").value = 1
+    _is_mute.value = 1
+
+
+def is_replying() -> bool:
+    return not _is_mute.value
 
 
 # --- notifications ---

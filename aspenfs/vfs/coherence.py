@@ -28,6 +28,7 @@ OPEN, STRICT, STALE = "open", "strict", "stale"
 SHARED_TIMEOUT_S: Final = 1.0  # of names and attributes, with other nodes
 LONGEST_TIMEOUT_S: Final = 3600.0  # on a node alone
 PAUSES_MAX: Final = 100  # that an open waits for pending invalidations; then it drops the attributes itself
+_SETTLE_PAUSES: Final = 40  # for a waiting GETATTR to arrive, and for its caller to wake up with the reply
 
 
 class LinearizableReads(Protocol):
@@ -174,6 +175,9 @@ class Coherence:
         self._invalidated: tuple[set[int], set[int]] = (set(), set())
         self.spared: dict[int, int] = {}  # see `spare`; with the ticks that are left
         self._getattr_counts = Counter[int]()  # of the requests under way for those
+        # Files with a READ of the previous daemon, which may wait for an object store. They stay spared,
+        # because their invalidation would wait with it, and every lock would wait for that.
+        self.being_read: set[int] = set()
         # Negative entries handed out in this period and the last. None: too many to keep; assume any name.
         self._absent: tuple[set[tuple[int, bytes]] | None, set[tuple[int, bytes]] | None] = (set(), set())
         self._absent_full = False  # on a node alone: new negative entries get the short timeout
@@ -333,6 +337,8 @@ class Coherence:
         or outside the mount.
         """
         self._invalidated[0].add(inode)
+        if data:
+            self.spared.pop(inode, None)
         self.kernel.invalidate_inode(inode, data)
 
     def entry_changed(self, parent: int, name: bytes, child_known: bool | None) -> None:
@@ -363,10 +369,8 @@ class Coherence:
         lock may protect names or other files, so the wait has no time limit.
         """
         if self._pause is not None:
-            while inode in self._getattr_counts:
-                await self._pause()
-            if self.spared.pop(inode, 0):
-                self.inode_changed(inode, True)
+            if self.spared:
+                await self.invalidate_spared(list(self.spared), locked=inode)
             mark = self.kernel.mark()
             while not self.kernel.is_finished(mark):
                 await self._pause()
@@ -375,7 +379,7 @@ class Coherence:
     def poll_all_invalidated(self, inode: int) -> bool:
         """Does what `wait_all_invalidated` does if that need not wait, and returns whether it has."""
         kernel = self.kernel
-        if inode in self._getattr_counts or inode in self.spared or not kernel.is_finished(kernel.mark()):
+        if self.spared or not kernel.is_finished(kernel.mark()):
             return False
         self.drop_old_attributes(inode)
         return True
@@ -414,10 +418,9 @@ class Coherence:
         """
         self._invalidated = set(), self._invalidated[0]
         for inode, left in list(self.spared.items()):
-            if left > 1 or inode in self._getattr_counts:
+            if left > 1 or inode in self._getattr_counts or inode in self.being_read:
                 self.spared[inode] = 1
             else:
-                del self.spared[inode]
                 self.inode_changed(inode, True)
         self._ticks += 1
         if not self.alone or self._ticks > LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S:
@@ -443,14 +446,32 @@ class Coherence:
         self._timeouts.clear()
         return True
 
-    def spare(self, locked: Iterable[int]) -> None:
-        """Leaves locked files out of the coming `invalidate_all`, until their next lock or the second tick.
+    def spare(self, opened: Iterable[int]) -> None:
+        """Leaves open files out of the coming `invalidate_all`, until their next change or open, any lock, or
+        the second tick.
 
-        A holder's first GETATTR may be waiting. The kernel would discard its reply, and end the read at the
-        size from before the lock.
+        A reader's first GETATTR may be waiting. The kernel would discard its reply, and end the read at the
+        size from before the open or the lock.
         """
-        if not self.alone:
-            self.spared.update(dict.fromkeys(locked, 2))
+        for inode in self.being_read if self.alone else chain(opened, self.being_read):
+            if inode in self.spared or not self.kernel.holds_old_pages(inode):
+                self.spared[inode] = 2
+
+    async def invalidate_spared(self, inodes: Collection[int], locked: int = 0) -> None:
+        """Invalidates spared files, once the GETATTRs that were waiting have had their effect. Of those that
+        are `being_read`, it invalidates only `locked`.
+        """
+        if self._pause is None:
+            return
+        for _ in range(2):
+            for inode in inodes:
+                while inode in self._getattr_counts:
+                    await self._pause()
+            for _ in range(_SETTLE_PAUSES):
+                await self._pause()
+        for inode in self.spared.keys() & inodes:
+            if inode == locked or inode not in self.being_read:
+                self.inode_changed(inode, True)
 
     @contextmanager
     def counting_getattr(self, inode: int) -> Iterator[None]:

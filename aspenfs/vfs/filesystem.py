@@ -426,6 +426,8 @@ class FileSystem:
     ) -> tuple[int, OpenFile, bool]:
         if tree.shows_store:
             self.inodes.doubtful.discard(inode)
+            if inode in self.coherence.spared:
+                await self.coherence.invalidate_spared([inode])
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)
         target = await tree.open(ino, flags, caller)
@@ -611,7 +613,7 @@ class FileSystem:
         """Invalidates what may have changed since the previous daemon's last invalidation."""
         for name in self.inodes.renumbered:
             self.coherence.kernel.invalidate_entry(ROOT_INODE, name)
-        self._spare_locked()
+        self._spare_open()
         self.coherence.invalidate_inherited(self.inodes.known)
 
     def hand_over(self) -> None:
@@ -746,12 +748,12 @@ class FileSystem:
 
     def invalidate_all(self) -> None:
         """Drops the attributes and pages of all inodes, in the kernel and in all clients."""
-        self._spare_locked()
+        self._spare_open()
         self.coherence.invalidate_all(self.inodes.known)
         self.fronts.invalidate_all()
 
-    def _spare_locked(self) -> None:
-        self.coherence.spare(filter(self.may_have_locks, self.inodes.open_counts))
+    def _spare_open(self) -> None:
+        self.coherence.spare(one.inode for one in self.handles.values() if one.tree.shows_store)
 
     def all_inodes(self) -> list[int]:
         """Returns the inodes for the kernel's `invalidate_all`. Any thread may call it."""

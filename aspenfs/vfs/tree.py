@@ -162,6 +162,7 @@ class OpenFile:
     keep_cache = True  # pages that the kernel cached earlier are still right
     needs_flush = False  # call `flush` at each close(2), even on a node alone
     is_local = False  # without locks, and no write waits for other nodes: close(2) needs no `flush`
+    is_sync_repeatable = False  # a handover may cancel `flush` and `sync`, and leave them to the successor
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
     handle = 0  # the kernel's number for it; the mount sets it
     request = 0  # the kernel's number for the last write, as in `NumberedCaller`

@@ -76,6 +76,7 @@ class BucketTier:
         self._recent: deque[bytes] = deque()
         self._streamed: deque[tuple[bytes, float]] = deque()  # not written to the disk; with a deadline
         self.waits = 0  # of writers, for a full cache
+        self._admits_all = False
         nursery.start_soon(self.uploader.run)
         nursery.start_soon(repeat, IDLE_S, self.cache.step)
         nursery.start_soon(repeat, 3 * OBJECT_GRACE_S, self._sweep)
@@ -165,7 +166,13 @@ class BucketTier:
     def takes_replicas(self) -> bool:
         return not (self.cache.is_overfull and self.catalog.can_upload)
 
+    def admit_writers(self) -> None:
+        """Ends all waits for room, at a handover. The cache grows only by the writes that are under way."""
+        self._admits_all = True
+
     def _must_wait(self) -> bool:
+        if self._admits_all:
+            return False
         if not self.cache.is_full:
             return self.uploader.is_congested
         can_shrink = not (self.cache.is_stuck and self.uploader.is_idle and not self.backlog)

@@ -25,7 +25,7 @@ from tests.mount.life import losses, residents
 from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
 from tests.mount.mounting import sleeps_in, wait_for
 from tests.mount.networks import usable_network
-from tests.sizes import long_only, sized
+from tests.sizes import cases, long_only, sized
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
@@ -265,23 +265,26 @@ def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene)
     assert "unsynced changes of 1 files, locks of 1" in scene.host.aspen("status", check=False).decode()
 
 
-@long_only
-@pytest.mark.parametrize("is_client", [True, False], ids=["client", "member"])
-def test_a_read_that_waits_for_a_successor_shows_all_that_the_last_holder_of_the_lock_wrote(
-    scene: Scene, is_client: bool
+@pytest.mark.parametrize("is_locked", cases(False, long=[True]))
+@pytest.mark.parametrize("is_client", cases(False, long=[True]))
+def test_a_read_that_waits_for_a_successor_shows_all_that_was_written_before_its_open_or_lock(
+    unattached: Scene, is_client: bool, is_locked: bool
 ) -> None:
+    scene = unattached.attach() if is_client else unattached
     node = scene.host if is_client else scene.member
-    callers = [scene.caller(node, tree).prepare("f = new('a')", "get(f)") for tree in TREES]
-    scene.other.sh("printf er | tee -a files/a >> kv/a")
-    for caller in callers:
-        caller.prepare("flock(f, LOCK_EX)")
+    paths = [f"{tree}/{number}" for tree in TREES for number in range(8)]
+    callers = [scene.caller(node).prepare(f"p = {path!r}", "f = new(p)", "get(f)") for path in paths]
+    for caller, path in zip(callers, paths, strict=True):
+        caller.prepare("stat(p).st_size")  # so that the open needs no lookup, which would bring the size
+        scene.other.sh(f"printf er >> {path}")
+        caller.prepare("flock(f, LOCK_EX)" if is_locked else "f = open(p, O_RDONLY)")
     node.pause()
     for caller in callers:
         caller.begin("get(f)")
         assert wait_for(lambda: sleeps_in(caller.process.pid, WAITING), WAIT_S)  # noqa: B023
     node.crash()
     node.paused = False
-    assert [caller.result() for caller in callers] == ["older", "older"]
+    assert {caller.result() for caller in callers} == {"older"}
 
 
 @long_only

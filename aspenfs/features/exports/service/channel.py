@@ -6,6 +6,7 @@ have repeated them at another member by then.
 """
 
 import logging
+import os
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,6 +38,7 @@ _SIGNALS_MAX: Final = 4 * protocol.LOCK_WAITS_MAX  # pings and cancellations in 
 # After this silence of the member its client may have gone elsewhere, and repeated its calls there.
 _STALL_S: Final = (PEER_IDLE_MS - PEER_PING_MS / 2) / 1000
 _LAST_CALLS_S: Final = PROPOSAL_TIMEOUT_MS / 1000 + 1
+_LAST_SLOW_CALLS_S: Final = 0.5
 _LAST_WORD_S: Final = 1.0
 _DATA_CALLS: Final = frozenset({"read", "write", "write_behind", "flush", "fsync"})  # their bytes bound them
 
@@ -65,6 +67,7 @@ class ClientChannel(PeerChannel):
         self._weights: dict[int, int | None] = {}  # of the unanswered calls; None: it waits for a lock
         self._weight = self._lock_waits = self._signals = 0
         self._running: dict[int, trio.CancelScope] = {}
+        self._slow: set[trio.CancelScope] = set()  # of those, see `protocol.SLOW`
         self._changed = trio.Event()  # the queue, or the running calls
         self._alive_at, self._throttle = trio.current_time(), Throttle()
 
@@ -196,6 +199,8 @@ class ClientChannel(PeerChannel):
     async def _run(self, wire: WireCall, scope: trio.CancelScope) -> None:
         call = ClientCall(self.session, self.cache, self._cursors, wire)
         outcome: Any = errors.WouldBlock("the wait was cancelled")
+        if self._is_slow(wire):
+            self._slow.add(scope)
         try:
             with scope:
                 running = call.run()
@@ -210,6 +215,7 @@ class ClientChannel(PeerChannel):
         if unused := call.end():
             self._tasks.start_soon(self.session.close, unused)
         del self._running[wire.number]
+        self._slow.discard(scope)
         self.call_count += 1
         self.has_detached |= wire.name == "detach"
         if self.is_leaving:
@@ -217,6 +223,12 @@ class ClientChannel(PeerChannel):
         if not self.cause and not (self.is_leaving and scope.cancelled_caught):
             self._answer(wire.number, call, outcome)
             self._check_memory()
+
+    def _is_slow(self, wire: WireCall) -> bool:
+        if wire.name in ("flush", "fsync"):
+            opened = self.session.handles.get(wire.arguments[0])
+            return opened is not None and opened.target.is_sync_repeatable
+        return wire.name in protocol.SLOW and not (wire.name == "open" and wire.arguments[2] & os.O_TRUNC)
 
     def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
         weight = self._weights.pop(number)
@@ -236,7 +248,7 @@ class ClientChannel(PeerChannel):
     # --- ending ---
 
     def _stop_calls(self) -> None:
-        """Begins no more calls, and ends the waits for locks."""
+        """Begins no more calls, and ends the waits for locks and for an object store."""
         self.is_leaving = True
         for call in self._queue:
             self._running.pop(call.number, None)  # it was cancelled before it began
@@ -244,6 +256,8 @@ class ClientChannel(PeerChannel):
         for number, scope in self._running.items():
             if self._weights[number] is None:
                 scope.cancel()
+        for scope in self._slow:
+            scope.deadline = min(scope.deadline, trio.current_time() + _LAST_SLOW_CALLS_S)
         self._changed.set()
 
     async def leave(self, cause: str, *, returns: bool, syncs: bool) -> None:
@@ -260,7 +274,7 @@ class ClientChannel(PeerChannel):
             for handle, opened in list(self.session.handles.items()) if syncs else ():
                 with suppress(errors.AspenError):
                     if opened.fh and opened.is_changed:
-                        await _commit(opened.target)
+                        await _commit(opened.target, uploads=not returns)
                         synced.append(handle)
         await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
 
@@ -272,12 +286,12 @@ class ClientChannel(PeerChannel):
         self.end(goodbye.cause)
 
 
-async def _commit(file: OpenFile) -> None:
+async def _commit(file: OpenFile, *, uploads: bool) -> None:
     """Commits the changes through a file. Raises the error of a lost one, and keeps it for fsync(2)."""
     if not isinstance(file, OpenInode):
         await file.sync(False)
         return
-    await file.commit()
+    await (file.commit() if uploads else file.gate.sync())
     if error := file.gate.find_error(file.ino, file.errors_seen):
         raise error
 

@@ -154,6 +154,12 @@ class MemberLink:
         """Whether any call is under way, except waits for locks."""
         return len(self._sent) > self._lock_waits or any(one.call.name != LOCK_WAIT for one in self._queue)
 
+    @property
+    def has_changes(self) -> bool:
+        """Whether a call is under way that a successor would not repeat."""
+        names = {one.call.name for one in (*self._sent.values(), *self._queue)}
+        return not names <= {LOCK_WAIT, *protocol.SLOW}
+
     # --- calls ---
 
     def start(self, call: RemoteCall, *, is_first: bool = False) -> trio.Event:

@@ -99,6 +99,7 @@ class RemoteFiles:
         if len(self._lost_inodes) > LOST_INODES_MAX:
             del self._lost_inodes[next(iter(self._lost_inodes))]
         self.update_ledger()
+        file.inode.table.mount.invalidate_data(file.inode.ino)
 
     def take_error(self, file: "RemoteFile") -> errors.AspenError | None:
         """Returns the error for fsync(2), which then counts as reported."""
@@ -274,7 +275,7 @@ class RemoteFile(OpenFile):
         self._files, self._link, self._opener = files, files.link, opener
         self.inode, self.number, self.flags = inode, number, flags
         self.key = inode.table.tree, inode.ino
-        self.appends = bool(flags & os.O_APPEND)
+        self.appends, self.is_sync_repeatable = bool(flags & os.O_APPEND), inode.table.tree == FILES
         self.content: bytes | None = None  # all of it
         self.changed_by = self.accepted_by = self.synced_by = 0
         self.unanswered: dict[int, str] = {}  # the names of its changes that are on their way, by order
@@ -437,7 +438,6 @@ class RemoteFile(OpenFile):
                 self.lose_changes()
             self._files.keep_error(self, self._reported(call.error))
             self.fail_late(self._reported(call.error))
-            self.inode.table.mount.invalidate_data(self.inode.ino)
         elif isinstance(call.error, errors.Lost) and self.is_unsynced:  # the member may not last until fsync
             self._files.keep_error(self, call.error)
 
@@ -533,7 +533,7 @@ class RemoteFile(OpenFile):
         if (
             (self.needs_flush and same_process(thread, self._opener))
             if is_secret
-            else (self.changed_by > self.synced_by)
+            else (self.changed_by > self.synced_by or (self.needs_flush and self.key[0] == FILES))
         ):
             try:
                 await self._flush("flush")

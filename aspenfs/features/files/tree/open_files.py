@@ -9,9 +9,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.chunks.core.backends import ObjectTier
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.attributes import AttributeOperations, GroupMembership, without_set_ids
-from aspenfs.features.files.core.content import FileContent
+from aspenfs.features.files.core.content import EXTENTS_A_STEP, FileContent
 from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.files.core.namespace import Namespace
 from aspenfs.features.files.core.orphans import Orphans
@@ -21,7 +22,8 @@ from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import InodeStats
 from aspenfs.features.files.tree.quota import check_quota
 from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
-from aspenfs.limits import INLINE_WRITE_BYTES_MAX
+from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX
+from aspenfs.lru import Lru
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import in_group
 from aspenfs.vfs.tree import (
@@ -36,6 +38,7 @@ from aspenfs.vfs.tree import (
 )
 
 _NO_NAME: Final = layout.I64(0)  # how the value of an inode begins when its nlink is 0
+_TRACKED_MAX: Final = 16_384  # inodes that `track_chunks` need not read again
 
 
 def closes_later(flags: int) -> bool:
@@ -85,6 +88,7 @@ class OpenFiles:
         self.writers: dict[tuple[int, int], int] = {}  # (inode, thread) -> unclosed handles for writing
         self.mappable: dict[int, int] = {}  # inode -> handles through which it may be mapped for writing
         self.unnamed: set[int] = set()  # made with O_TMPFILE, and `link` may still give them a name
+        self._tracked: Lru[int, bool] = Lru(_TRACKED_MAX)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         """Opens an existing file. Raises Stale if a rename or unlink removed it after the kernel's lookup,
@@ -136,7 +140,7 @@ class OpenFiles:
         """Returns a handle for what `OpenInode.describe` returned in the previous daemon."""
         flags, unprivileged, errors_seen, times_lost, is_unnamed = description
         handle = self.new_handle(ino, flags, _Opener(int(unprivileged)))
-        handle.errors_seen, handle.times_lost = errors_seen, times_lost
+        handle.errors_seen, handle.times_lost, handle.is_inherited = errors_seen, times_lost, True
         if is_unnamed and self.store.get(layout.orphan_key(ino)) is not None:
             self.unnamed.add(ino)
         return handle
@@ -185,6 +189,17 @@ class OpenFiles:
             await self.gate.enter()
             await self.attributes.drop_privileges(ino, set_ids=unprivileged, is_member=is_member)
 
+    async def track_chunks(self, ino: int, objects: ObjectTier) -> None:
+        """Makes `objects.flush` also wait for the chunks that an earlier daemon has written to a file."""
+        if self._tracked.get(ino):
+            return
+        start = 0
+        while extents := self.content.overlapping(ino, start, FILE_BYTES_MAX, EXTENTS_A_STEP // 8):
+            objects.track(ino, [extent.digest for extent in extents if extent.data is None])
+            start = extents[-1].offset + extents[-1].length
+            await self.volume.yield_to_loop()
+        self._tracked.keep(ino, True)
+
     def size_of(self, ino: int) -> int:
         return self.volume.opened(ino).size
 
@@ -204,18 +219,20 @@ class OpenInode(ErrorReportingFile):
         "files",
         "flags",
         "handle",
+        "is_inherited",
         "is_member",
         "needs_flush",
         "times_lost",
         "unprivileged",
         "writer",
     )
+    is_sync_repeatable = True
 
     def __init__(self, files: OpenFiles, ino: int, flags: int, opener: Caller) -> None:
         ErrorReportingFile.__init__(self, files.gate, ino)
         self.files, self.flags, self.unprivileged, self.handle = files, flags, opener.uid != 0, 0
         self.is_member: GroupMembership = partial(in_group, opener)
-        self.times_lost = files.locks.times_lost
+        self.times_lost, self.is_inherited = files.locks.times_lost, False
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, files.store.alone)
@@ -371,18 +388,22 @@ class OpenInode(ErrorReportingFile):
         self.files.closed(self)
         await self.gate.enter(self.ino)
         if self.needs_flush:
-            await self._upload()
+            await self._upload(all_chunks=self.is_inherited)
         await self.gate.leave(self.ino)
         self.raise_late_error()
 
-    async def _upload(self) -> None:
-        """With upload=through, waits until the chunks that this node wrote are in the object store."""
+    async def _upload(self, *, all_chunks: bool) -> None:
+        """With upload=through, waits until the file's chunks are in the object store: all of them, or those
+        that this daemon wrote.
+        """
         if (objects := self.files.volume.chunks.replicas.objects) is not None:
+            if all_chunks and objects.writes_through:
+                await self.files.track_chunks(self.ino, objects)
             await objects.flush(self.ino)
 
     async def commit(self) -> None:
         await self.gate.enter(self.ino)
-        await self._upload()
+        await self._upload(all_chunks=True)
         await super().commit()
 
     async def release(self) -> None:

@@ -207,6 +207,8 @@ class WriteBarrier:
         if lost := list(self._uncommitted):
             self._note_error(error, lost, [0] if self._delegations.nowsync else lost)
             self._uncommitted.clear()
+        for ino in self._unsynced:  # at once, or an open file would show its lost bytes
+            self._mount.invalidate_data(ino)
 
     # --- errors of changes that have returned ---
 

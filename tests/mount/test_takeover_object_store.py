@@ -1,0 +1,102 @@
+"""A takeover while the object store is silent: its callers go on waiting, and nobody else waits."""
+
+import contextlib
+from collections.abc import Iterator
+
+import pytest
+
+from aspenfs.limits import MIB
+from tests.chunks.bucket.proxy import Proxy, healthy, silent
+from tests.chunks.bucket.servers import Rclone
+from tests.mount.clients import ClientHost, make_export, open_secrets
+from tests.mount.cluster.evaluating import Caller
+from tests.mount.clusters import WAIT_S, Cluster, Node
+from tests.mount.mounting import sleeps_in, wait_for
+from tests.mount.networks import ProxyNetwork
+from tests.mount.storing import assert_reads, wait_moved, write
+from tests.sizes import long_only
+
+SIZE = 300_000
+
+
+class Scene:
+    """A member with upload=through, and its client."""
+
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self._stack, self.proxy = stack, stack.enter_context(Proxy(stack.enter_context(Rclone())))
+        cluster = Cluster(1, network=ProxyNetwork(2), options="upload=through,cache_bytes=32M")
+        self.member, self.client = stack.enter_context(cluster)[1], ClientHost(2, cluster.network)
+        stack.callback(self.client.close)
+        self.member.extra.update(self.proxy.environment)
+        self.member.init("--chunks", "s3://chunks/demo")
+        open_secrets(cluster)
+        self.client.attach(make_export(self.member))
+
+    def caller(self, node: Node, *lines: str) -> Caller:
+        caller = Caller(node.mountpoint / "files", WAIT_S)
+        node.left.append(caller.process)
+        self._stack.callback(caller.close)
+        return caller.prepare(*lines)
+
+    def waiter(self, node: Node, *lines: str) -> Caller:
+        """Returns a process that has sent the last of these calls to the daemon."""
+        caller = self.caller(node, *lines[:-1]).begin(lines[-1])
+        assert wait_for(lambda: sleeps_in(caller.process.pid, "request_wait_answer"), WAIT_S)
+        return caller
+
+    def restart(self, node: Node) -> None:
+        node.restart("-o", "pause_max=30")  # the keeper kills a daemon that waits for the store
+        assert node.figure("crashes") == 0
+
+    def mend(self) -> None:
+        self.proxy.always = healthy
+        self.proxy.released.set()
+
+
+@pytest.fixture
+def scene() -> Iterator[Scene]:
+    with contextlib.ExitStack() as stack:
+        yield Scene(stack)
+
+
+def test_calls_wait_for_their_upload_through_restarts_of_member_and_client(scene: Scene) -> None:
+    scene.proxy.always, put = silent, f"write(f, urandom({SIZE}))"
+    waiters, idle = [], []
+    for node in (scene.member, scene.client):
+        opened = f"f = open('%s{node.number}', O_WRONLY | O_CREAT | %s)"
+        waiters += [
+            scene.waiter(node, opened % ("synced", 0), put, "fsync(f)"),
+            scene.waiter(node, opened % ("closed", 0), put, "close(f)"),
+            scene.waiter(node, opened % ("log", "O_APPEND | O_DSYNC"), f"count = {put}"),
+        ]
+        idle += [scene.caller(node, opened % (name, 0), put) for name in ("a", "b")]
+    scene.restart(scene.member)
+    scene.client.sh("ls files")
+    scene.restart(scene.client)
+    calls = ["close(f)", "fsync(open(f'/proc/self/fd/{f}', O_RDONLY))"] * 2
+    waiters += map(Caller.begin, idle, calls)
+    assert scene.client.sh("echo on > kv/a; cat kv/a") == "on\n"
+    assert [caller.has_result(0.05) for caller in waiters] == [False] * len(waiters)
+    scene.mend()
+    assert [caller.result() for caller in waiters] == ["ok"] * len(waiters)
+    assert set(scene.member.sh("stat -c %s files/*").split()) == {str(SIZE)}
+
+
+@long_only
+def test_a_restart_waits_neither_for_a_full_cache_nor_for_a_cold_read(scene: Scene) -> None:
+    member = scene.member
+    write(member, "cold", 64 * MIB)
+    wait_moved(member)
+    member.restart()  # which drops the chunks in memory
+    scene.proxy.always, before = silent, len(scene.proxy.requests)
+    reader = scene.caller(member, "f = open('cold', O_RDONLY)").begin(f"len(pread(f, {64 * MIB}, 0))")
+    assert wait_for(lambda: "GET" in [one.method for one in scene.proxy.requests[before:]], WAIT_S)
+    appender = scene.caller(member, "f = open('log', O_WRONLY | O_CREAT | O_APPEND)")
+    appender.begin(f"sum(write(f, urandom({MIB})) for _ in range(64))")
+    assert not appender.has_result(5)
+    scene.restart(member)
+    assert member.sh("flock files/lock echo locked", timeout_s=10) == "locked\n"
+    assert not reader.has_result()
+    scene.mend()
+    assert reader.result() == appender.result() == int(member.sh("stat -c %s files/log")) == 64 * MIB
+    assert_reads(member, "cold", 64 * MIB)
