@@ -23,7 +23,6 @@ from aspenfs.kv.types import Record, TxnResult
 from aspenfs.limits import DEDUP_RESULT_BYTES_MAX, DEDUP_REVISIONS, DEDUP_S
 
 _GET, _RANGE = 1, 2
-_TIMED_LEVEL = 5
 _EXPIRED_AT_ONCE = 4  # rows dropped by each entry that adds one, so the table shrinks back
 
 
@@ -32,7 +31,9 @@ def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnR
     is too old.
     """
     row = state.get(keys.CLIENT + client)
-    if row is None or (row.mod_revision + DEDUP_REVISIONS <= index and levels.in_force(state) < _TIMED_LEVEL):
+    if row is None or (
+        row.mod_revision + DEDUP_REVISIONS <= index and levels.in_force(state) < levels.TIMED_DEDUP
+    ):
         return None
     last, revision, succeeded, responses = msgpack.unpackb(row.value)
     if sequence > last:
@@ -63,7 +64,7 @@ def remembered(
         if expired != client and not is_recent:
             effects += ((key, None), (keys.CLIENT + expired, None))
     effects.append((keys.CLIENT + client, internal(index, value)))
-    stamp = keys.pack_u64(time_ns) if levels.in_force(state) >= _TIMED_LEVEL else b""
+    stamp = keys.pack_u64(time_ns) if levels.in_force(state) >= levels.TIMED_DEDUP else b""
     effects.append((_at(index, client), internal(index, stamp)))
     return effects
 

@@ -37,6 +37,8 @@ SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
 REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which older releases would misread
 LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free in a repair
 IROH: Final = 4  # members with addresses of Iroh, at which older releases could not reach them
+FINGERPRINTS: Final = 5  # a publish names its caller, which an older leader would refuse
+TIMED_DEDUP: Final = 5  # a client's last result stays for an hour, where older releases would drop it
 
 KNOWN: Final = 5  # the highest level that this release supports
 

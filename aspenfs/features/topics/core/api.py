@@ -28,13 +28,13 @@ from aspenfs.features.topics.core.model import (
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.sequencer import Sequencer
 from aspenfs.features.topics.core.waitlist import WaitingConsumer
+from aspenfs.kv import levels
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock, Entropy
 
 LEVEL: Final = 2  # release 0.1.0 has no sequencer, and does not know that these rows name chunks
-_FINGERPRINTS_LEVEL: Final = 5  # an older leader takes no `caller`
 _UPLOAD_MS: Final = 3_600_000  # an upload that no message names is kept for so long
 _PRODUCER_BYTES_MAX: Final = 256
 _ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")
@@ -176,7 +176,7 @@ class Topics(TopicCatalog):
     def _numbering(self, producer: bytes, sequence: int, caller: bytes | None) -> tuple[Any, ...]:
         if not producer or caller is None:
             return producer, sequence
-        is_understood = self.store.level >= _FINGERPRINTS_LEVEL or self.store.is_only_member
+        is_understood = self.store.level >= levels.FINGERPRINTS or self.store.is_only_member
         return (producer, sequence, caller) if is_understood else (producer, sequence)
 
     def borrow_producer(self) -> tuple[bytes, int]:
