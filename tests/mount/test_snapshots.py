@@ -9,7 +9,7 @@ import signal
 import sqlite3
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import chdir, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -195,6 +195,47 @@ def test_a_restore_overwrites_and_deletes_only_when_told(node: Node) -> None:
     assert "such as files/a/gone" in refused(
         node, "snapshot", "restore", "one", "files/a/b/gone", "--to", "files/a"
     )
+
+
+def test_a_path_that_may_mean_a_tree_or_a_folder_is_refused(node: Node, tmp_path: Path) -> None:
+    node.sh(f"mkdir -p files/web/files files/other {tmp_path}/files; touch files/web/files/conf files/conf")
+    take(node, "one")
+    aspen(node, "trash", "keep", "1h")
+    restore = "snapshot", "restore", "one", "--overwrite", "--delete"
+    with chdir(node.mountpoint / "files/web"):
+        assert "write ./files/conf" in refused(node, "quota", "remove", "files/conf")
+        node.sh("rm -r files/web/files; touch files/new")
+        aspen(node, "trash", "keep", "0")
+        for words in (restore, ("trash", "empty"), ("trash", "restore")):
+            assert f"write {node.mountpoint}/files/conf;" in refused(node, *words, "files/conf")
+        assert aspen(node, *restore, "./files/").startswith(b"restoring files/web/files\n")
+        assert aspen(node, "trash", "empty", "./files") == b"deleted 2 items of files/web/files\n"
+    with chdir(tmp_path):
+        assert "ambiguous" in refused(node, *restore, "files/")
+    with chdir(node.mountpoint / "files/other"):
+        node.sh("rmdir files/other")
+        assert "ambiguous" in refused(node, *restore, "files/")
+        assert ask(node, *restore, "files/web")["path"] == "files/web"
+        assert ask(node, *restore, ".")["path"] == "files/other"
+    assert node.sh("ls files").split() == ["conf", "new", "other", "web"]
+    with chdir(node.mountpoint / ".snapshots/one"):
+        assert ask(node, *restore, "files/web")["path"] == "files/web"
+    with chdir(node.mountpoint):
+        assert ask(node, *restore, "files/")["counts"]["deleted"] == 1
+
+
+def test_symbolic_links_in_a_path_count_as_they_were(node: Node) -> None:
+    top, restore = node.mountpoint / "files", ("snapshot", "restore", "@now", "--overwrite")
+    node.sh("cd files; mkdir -p r/1 r/2; echo 1 > r/1/conf; echo 2 > r/2/conf; ln -s $PWD/r/1 current")
+    take(node, "one")
+    assert ask(node, *restore, f"{top}/current/../2")["path"] == "files/r/2"
+    node.sh("ln -sfn r/2 files/current")
+    assert "files/r/1/conf or files/r/2/conf" in refused(node, *restore, f"{top}/current/conf")
+    assert "files/current or files/r/1" in refused(node, *restore, "files/current/")
+    assert "files/current was a symbolic link" in refused(node, *restore, "files/current/conf")
+    aspen(node, *restore, f"{top}/current/conf", "--to", f"{top}/current/former")
+    aspen(node, *restore, f"{top}/current")
+    assert node.sh("cat files/r/2/{conf,former} files/current/conf").split() == ["2", "1", "1"]
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])

@@ -9,7 +9,7 @@ from aspenfs.console.amounts import SIZE
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, escape_bytes, format_size, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request
+from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request, translate
 
 
 @click.group()
@@ -74,9 +74,12 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
 @click.pass_obj
 def remove(settings: GlobalOptions, directory: str, as_json: bool) -> None:
     """Take the quota from a directory. Its files stay."""
-    request(settings, "quota.remove", path=directory)
+    path = translate(settings, "quota.remove", directory)
+    request(settings, "quota.remove", path=path)
     if as_json:
-        print_json({"removed": True})
+        print_json(for_json({"removed": True, "path": path}))
+    else:
+        click.echo(f"removed the quota of {escape_bytes(path)}")
 
 
 def _print(quotas: Sequence[Mapping[str, Any]]) -> None:

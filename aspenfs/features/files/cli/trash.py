@@ -18,7 +18,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
-from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request
+from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request, translate
 
 _PATH = click.Path(readable=False)
 
@@ -172,11 +172,12 @@ def empty(
     """Delete for good what was removed at and below PATH. It works on a full disk."""
     if everything == (path is not None or older_than is not None):
         raise click.UsageError("give a PATH, --older-than or both, or else --all")
-    result = request(settings, "trash.empty", path=path, older_ms=older_than).result
+    top = None if path is None else translate(settings, "trash.empty", path)
+    result = request(settings, "trash.empty", path=top, older_ms=older_than).result
     if as_json:
-        print_json(result)
+        print_json(for_json({**result, "path": top}) if top else result)
     else:
-        click.echo(f"deleted {_items(result['deleted'])}")
+        click.echo(f"deleted {_items(result['deleted'])}" + (f" of {escape_bytes(top)}" if top else ""))
 
 
 def _items(count: int) -> str:

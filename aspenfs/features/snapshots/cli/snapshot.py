@@ -66,24 +66,26 @@ def _complete_schedule(ctx: click.Context, param: click.Parameter, typed: str) -
 def _request(
     settings: GlobalOptions, method: str, receive: Callable[[Any], object] = lambda _: None, /, **params: Any
 ) -> Any:
-    """Sends a request once, and passes its items to `receive`. It translates the paths `path` and `to`."""
+    """Sends a request once, and passes its items to `receive`."""
     for name, value in params.items():
-        if isinstance(value, str) and name not in ("path", "to"):
+        if isinstance(value, str):
             params[name] = _text(value)
         if name in ("name", "later") and method != "create":
             params[name] = _in_this_zone(params[name])
     with failures(), settings.client() as client:
-        for name in ("path", "to"):
-            if (given := params.get(name)) is not None:
-                if not _TREES.match(path := path_in_cluster(client, given, _TREES)):
-                    advice = _PATHS_HELP
-                    if path.startswith(".snapshots/"):
-                        advice = "Give the snapshot's name, and the path as it is outside of .snapshots."
-                    raise Failure(
-                        f"{given!r} is not in files/, kv/ or forge/", advice=advice, name="InvalidArgument"
-                    )
-                params[name] = os.fsencode(path)
         return client.follow(f"snapshot.{method}", receive, **params)
+
+
+def _translate(settings: GlobalOptions, given: str, *times: str | None) -> bytes:
+    """Returns the path in the cluster that `given` means in these snapshots; None is the present."""
+    with failures(), settings.client() as client:
+        path = path_in_cluster(client, given, _TREES, times=list(map(_in_this_zone, times)))
+    if not _TREES.match(path):
+        advice = _PATHS_HELP
+        if path.startswith(".snapshots/"):
+            advice = "Give the snapshot's name, and the path as it is outside of .snapshots."
+        raise Failure(f"{given!r} is not in files/, kv/ or forge/", advice=advice, name="InvalidArgument")
+    return os.fsencode(path)
 
 
 def _in_this_zone(name: str | None) -> str | None:
@@ -102,7 +104,7 @@ def _text(argument: str) -> str:
 
 def _for_json(entry: Mapping[str, Any]) -> dict[str, Any]:
     found = dict(entry)
-    for name in entry.keys() & {"path", "old_path"}:
+    for name in entry.keys() & {"path", "old_path", "to"}:
         found.update(json_bytes(name, entry[name]))
     return found
 
@@ -210,7 +212,8 @@ def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None
                 paths = (escape_bytes(entry[one]) for one in ("old_path", "path") if one in entry)
                 click.echo(f"{_MARKS[entry['action']]} {' -> '.join(paths)}")
 
-    result = _request(settings, "diff", receive, name=name, later=later, path=path)
+    top = None if path is None else _translate(settings, path, name, later)
+    result = _request(settings, "diff", receive, name=name, later=later, path=top)
     if as_json:
         print_json({**result, "changes": changes})
 
@@ -241,8 +244,17 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
     """Bring back PATH as the snapshot NAME has it, with owners, modes, times and attributes.
 
     It creates what is missing. Without --overwrite it skips what differs, and the exit code is then 1. It can
-    be interrupted, and run again to finish. Keys with a lease are left alone.
+    be interrupted, and run again to finish. Databases and git directories return whole or not at all. Keys
+    with a lease are left alone.
     """
+    if params["to"] is None:
+        paths = {"path": _translate(settings, params["path"], params["name"], None)}
+    else:
+        source = _translate(settings, params["path"], params["name"])
+        paths = {"path": source, "to": _translate(settings, params["to"], None)}
+    if not as_json:  # before the work, while Ctrl-C still helps
+        verb = "would restore" if params["dry_run"] else "restoring"
+        click.echo(f"{verb} {' to '.join(map(escape_bytes, paths.values()))}")
     entries: list[Any] = []
     reasons: set[str] = set()
     would_be = "would be " * params["dry_run"]
@@ -260,10 +272,10 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
             show(f"{_count(item['done'], 'path')}, {format_size(item['bytes'])}")
 
         show = _progress_of(progress)
-        result = _request(settings, "restore", receive, delete=deletes, **params)
+        result = _request(settings, "restore", receive, delete=deletes, **params | paths)
     counts = result["counts"]
     if as_json:
-        print_json({**result, "entries": entries, "dry_run": params["dry_run"]})
+        print_json({**result, **_for_json(paths), "entries": entries, "dry_run": params["dry_run"]})
     else:
         words = {LEASED: "left alone for their lease"}
         done = ", ".join(
