@@ -21,6 +21,7 @@ MARKERS: Final = {
     b"ibdata1": (b"mysql",),  # MySQL and MariaDB
     b"CURRENT": (b"LOCK",),  # LevelDB and RocksDB
 }
+NAMES: Final = frozenset(MARKERS).union(*MARKERS.values())
 
 
 def is_unit(has: Callable[[bytes], object]) -> bool:

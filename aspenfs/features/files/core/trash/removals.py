@@ -8,9 +8,11 @@ the removing process; `restore.py` restores.
 
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from functools import cache
 from typing import Final, NamedTuple
 
+from aspenfs.features.files.core import units
 from aspenfs.features.files.core.layout import Inode
 from aspenfs.features.files.core.trash.rows import TrashItem
 from aspenfs.limits import TRASH_PAUSE_S
@@ -55,6 +57,41 @@ class Removals:
         self._all.append(candidate)
         if candidate.item.remover.is_writer:
             self._repeats[candidate.item.remover.id, candidate.parent, candidate.item.name] += 1
+
+    async def leave_out_work_in_units(
+        self, top: bytes, paths: Mapping[int, bytes], exists: Callable[[bytes], bool], *, is_by_time: bool
+    ) -> None:
+        """Drops what a program has removed within a unit that it left in place, as git removes a loose ref.
+
+        A unit at `top` itself that is still there is what the user asks for. One that was removed matters
+        only if the choice `is_by_time`, which spans several removals. `paths` has those of the directories.
+        """
+        removers: dict[bytes, set[int]] = {}
+        async for each in self._each(self._all):
+            if each.item.name in units.NAMES:
+                removers.setdefault(paths[each.parent] + b"/" + each.item.name, set()).add(
+                    each.item.remover.id
+                )
+
+        exists = cache(exists)
+
+        @cache
+        def is_work(remover: int, path: bytes) -> bool:
+            def was_left(name: bytes) -> bool:
+                by = removers.get(entry := path + b"/" + name, set())
+                return remover not in by and (exists(entry) or (is_by_time and bool(by)))
+
+            if path == top and units.is_unit(lambda name: exists(top + b"/" + name)):
+                return False
+            return units.is_unit(was_left)
+
+        self._all = [
+            each
+            async for each in self._each(self._all)
+            if each.item.remover.is_command
+            or not each.item.remover.id
+            or not any(is_work(each.item.remover.id, path) for path in _up_to(top, paths[each.parent]))
+        ]
 
     async def since(self, since_ns: int) -> list[RestorableItem]:
         """Returns the items removed by any process since `since_ns`, without programs' journals and lock
@@ -145,6 +182,12 @@ class Removals:
             yield candidate
             if count % _ITEMS_A_STEP == 0:
                 await self._yield_to_loop()
+
+
+def _up_to(top: bytes, path: bytes) -> Iterator[bytes]:
+    while len(path) >= len(top):
+        yield path
+        path = path.rpartition(b"/")[0]
 
 
 def _is_journal_or_lock(item: TrashItem) -> bool:

@@ -1,16 +1,21 @@
 """Restores one file or one tree from the trash (docs/dev/design/trash.md).
 
 An item returns to the directory that it was removed from, never to another one of the same name, whose
-permissions may be wider. Nothing is overwritten. Each name is one transaction. `removals.py`
-decides which items form one removal.
+permissions may be wider. Nothing is overwritten. Each name is one transaction, and so is a database with its
+journals. `removals.py` decides which items form one removal.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.directory_paths import find_directory, path_text, subdirectory_path
+from aspenfs.features.files.core import layout, units
+from aspenfs.features.files.core.directory_paths import (
+    find_directory,
+    is_within,
+    path_text,
+    subdirectory_path,
+)
 from aspenfs.features.files.core.layout import (
     DIRECTORY,
     DIRENT,
@@ -36,6 +41,7 @@ _NOT_MADE: Final = 0  # no inode has this number
 _OF_ONE_NAME: Final = (errors.AlreadyExists, errors.NotFound, errors.CrossTree, errors.TooManyLinks)
 
 Report = Callable[[bytes, str], Awaitable[None]]
+_Journals = Sequence[tuple[bytes, TrashItem]]  # of one database, each with the suffix of its name
 
 
 class Restoration:
@@ -58,6 +64,7 @@ class Restoration:
         self._names, self._volume, self._store = trash.names, trash.names.volume, trash.names.store
         self._top: TrashItem | None = None  # the chosen item of the path itself
         self._below = Removals(self._volume.yield_to_loop)
+        self._beside = Removals(self._volume.yield_to_loop)  # the items of the path and of its journals
         self._paths: dict[int, bytes] = {}  # of the directories that those items were removed from
         self.restored = 0
         self.left = 0  # items at or below the path that are still in the trash
@@ -68,7 +75,10 @@ class Restoration:
         If the path is an existing directory, only its removed contents are restored. These are the items
         since `since_ns`, by default those of one removal. Raises NotFound, AlreadyExists or QuotaExceeded.
         """
-        await self._trash.search(path, lambda found: self._collect(found, path, id))
+        await self._trash.search(path.rpartition(b"/")[0], lambda found: self._collect(found, path, id))
+        await self._below.leave_out_work_in_units(
+            path, self._paths, self._has, is_by_time=since_ns is not None
+        )
         existing: dict[int, bytes] = {}
         for directory in () if to or id else self._paths:
             if self._store.get(inode_key(directory)):
@@ -84,23 +94,38 @@ class Restoration:
             chosen = await self._below.around(last, existing)
         else:
             raise errors.NotFound(
-                f"the trash has only journals and lock files from {path_text(path)}; "
-                "to restore one of them, give its own path"
+                f"the trash has only journals, lock files and what git or a database has removed from "
+                f"{path_text(path)}; to restore one of them, give its own path"
             )
         directories = [(ino, ino, at) for ino, at in existing.items()]
         if not existing and self._top is not None:
             directories = [(self._top.ino, await self._restore_top(self._top, path, to), to or path)]
         await self._restore_below(directories, chosen)
 
+    def _has(self, path: bytes) -> bool:
+        above, _, name = path.rpartition(b"/")
+        try:
+            return self._present(find_directory(self._names, above), name) is not None
+        except (errors.NotFound, errors.NotADirectory):
+            return False
+
+    def _present(self, parent: int, name: bytes) -> Inode | None:
+        row = self._store.get(dirent_key(parent, name))
+        return None if row is None else self._volume.inode(DIRENT.unpack(row.value)[0])
+
     async def _collect(self, found: TrashListing, top: bytes, id: str) -> None:
         for path, item in found:
             if (inode := trash_rows.inode_of(self._store, item)) is None:
+                continue
+            if units.database_of(path) == top:
+                self._beside.add(RestorableItem.of(item, item.parent, inode))
+            if not is_within(path, top):
                 continue
             self.left += 1
             if path == top:
                 if id in ("", item.id):
                     self._top = _newer(item, self._top)
-            elif not item.is_replaced:
+            elif not (item.is_replaced or item.name.startswith(units.TEMPORARY)):
                 parent = trash_rows.successor(self._store, item.parent)[0]
                 self._below.add(RestorableItem.of(item, parent, inode))
                 self._paths[parent] = path.rpartition(b"/")[0]
@@ -110,18 +135,20 @@ class Restoration:
         """Restores the item of the requested path itself and returns its inode number. Without `to`, restores
         its removed ancestor directories first.
         """
+        beside = await self._beside.around(item, [item.parent]) if item.remover.id else []
+        journals = self._journals_of(item, _newest(beside).get(item.parent, {}))
         try:
             if to:
                 above, _, name = to.rpartition(b"/")
                 check_name_length(name)
-                ino = await self._place(item, find_directory(self._names, above), name, to)
+                ino = await self._place(item, find_directory(self._names, above), name, to, journals)
             else:
                 way = [(item, path)]
                 while (found := trash_rows.successor(self._store, way[-1][0].parent))[1] is not None:
                     way.append((found[1], way[-1][1].rpartition(b"/")[0]))
                 ino = found[0]
                 for each, at in reversed(way):
-                    ino = await self._place(each, ino, each.name, at)
+                    ino = await self._place(each, ino, each.name, at, journals if each is item else ())
                     await self._volume.yield_to_loop()
         except (errors.AlreadyExists, errors.NotFound) as error:
             raise type(error)(
@@ -136,72 +163,121 @@ class Restoration:
         """Restores the chosen items into `directories`, recursively. Each directory is given as its inode
         number during the search, its number now, and its path.
         """
-        newest: dict[int, dict[bytes, TrashItem]] = {}  # by directory and name
-        for item, parent, *_ in chosen:
-            items = newest.setdefault(parent, {})
-            items[item.name] = _newer(item, items.get(item.name))
+        newest, markers = _newest(chosen), list[tuple[TrashItem, int, bytes, _Journals]]()
         while directories:
             old, new, above = directories.pop()
-            for name, item in newest.get(old, {}).items():
+            items = newest.get(old, {})
+            journals = {name: self._journals_of(item, items) for name, item in items.items()}
+            grouped = {one.name for some in journals.values() for _, one in some}
+            for name, item in items.items():
                 path = above + b"/" + name
-                try:
-                    ino = await self._place(item, new, name, path)
-                except _OF_ONE_NAME as error:
-                    await self._report(path, str(error))
+                if name in grouped:
+                    continue
+                if self._is_outdated_journal(item, new, items):
+                    await self._report(path, "its database has changed since; its own path restores it")
+                elif name in units.MARKERS and not item.directory_row:
+                    markers.append((item, new, path, journals[name]))
                 else:
-                    self.left -= 1
-                    if item.directory_row:
+                    ino = await self._place_or_skip(item, new, path, journals[name])
+                    if ino is not None and item.directory_row:
                         directories.append((item.ino, ino, subdirectory_path(above, name)))
-                await self._volume.yield_to_loop()
+        for marker in reversed(markers):  # last, so that no program takes half a unit for a whole one
+            await self._place_or_skip(*marker)
 
-    async def _place(self, item: TrashItem, parent: int, name: bytes, path: bytes) -> int:
-        """Restores and reports one item. Returns its inode, which is _NOT_MADE in a dry run."""
-        ino = _NOT_MADE
-        if not self._is_dry_run:
-            ino = await self._restore(item, parent, name)
-        elif parent != _NOT_MADE:
-            self._check_place(parent, name)
-        self.restored += 1
-        await self._report(path, "")
+    def _journals_of(self, item: TrashItem, beside: dict[bytes, TrashItem]) -> _Journals:
+        """Returns the items that are journals of `item`, and of its time."""
+        found: dict[int, tuple[bytes, TrashItem]] = {}  # by inode, since a transaction links each only once
+        for suffix in (
+            () if item.directory_row or units.database_of(item.name) != item.name else units.JOURNALS
+        ):
+            one = beside.get(item.name + suffix)
+            if one and not one.directory_row and one.ino != item.ino:
+                is_same_command = one.remover.is_command and one.remover.id == item.remover.id
+                if is_same_command or not _is_newer_file(trash_rows.inode_of(self._store, item), one):
+                    found[one.ino] = suffix, one
+        return list(found.values())
+
+    def _is_outdated_journal(self, item: TrashItem, parent: int, beside: dict[bytes, TrashItem]) -> bool:
+        if item.directory_row or (name := units.database_of(item.name)) == item.name:
+            return False
+        removed = trash_rows.inode_of(self._store, beside[name]) if name in beside else None
+        return _is_newer_file(self._present(parent, name) or removed, item)
+
+    async def _place_or_skip(
+        self, item: TrashItem, parent: int, path: bytes, journals: _Journals
+    ) -> int | None:
+        await self._volume.yield_to_loop()
+        try:
+            ino = await self._place(item, parent, item.name, path, journals)
+        except _OF_ONE_NAME as error:
+            for suffix in (b"", *dict(journals)):
+                await self._report(path + suffix, str(error))
+            return None
+        self.left -= 1 + len(journals)
         return ino
 
-    def _check_place(self, parent: int, name: bytes) -> None:
+    async def _place(
+        self, item: TrashItem, parent: int, name: bytes, path: bytes, journals: _Journals
+    ) -> int:
+        """Restores and reports one item with its journals. Returns its inode: _NOT_MADE in a dry run."""
+        ino = _NOT_MADE
+        if not self._is_dry_run:
+            ino = await self._restore(item, parent, name, journals)
+        elif parent != _NOT_MADE:
+            self._check_place(item, parent, name, journals)
+        for suffix in (b"", *dict(journals)):
+            self.restored += 1
+            await self._report(path + suffix, "")
+        return ino
+
+    def _check_place(self, item: TrashItem, parent: int, name: bytes, journals: _Journals) -> None:
         if self._store.get(inode_key(parent)) is None:
             raise errors.NotFound("its directory is gone")
-        if self._store.get(dirent_key(parent, name)):
-            raise errors.AlreadyExists(f"the name {path_text(name)!r} is in use")
+        for suffix in (b"", *dict(journals)):
+            check_name_length(name + suffix)
+            if self._store.get(dirent_key(parent, name + suffix)):
+                raise errors.AlreadyExists(f"the name {path_text(name + suffix)!r} is in use")
+        for suffix in () if item.directory_row else units.JOURNALS:
+            if (inode := self._present(parent, name + suffix)) and inode.birth_time > item.removed_ns:
+                raise errors.AlreadyExists(f"{path_text(name + suffix)!r} may be a newer database's journal")
 
-    async def _restore(self, item: TrashItem, parent: int, name: bytes) -> int:
+    async def _restore(self, item: TrashItem, parent: int, name: bytes, journals: _Journals) -> int:
         # A kernel refuses a removed directory's number for as long as any process still refers to it.
         ino = await self._volume.new_id() if item.directory_row else item.ino
+        members = [(item, name, ino), *((one, name + suffix, one.ino) for suffix, one in journals)]
         await self._names.refresh(parent, name)
         retry = Retry("restoring: changed by others all the time")
         while retry.attempt():
-            row = self._store.get(item.key)
-            inode = (
-                None if row is None else trash_rows.inode_of(self._store, trash_rows.unpack(item.key, row))
-            )
-            if inode is None:
-                raise errors.NotFound("it has left the trash meanwhile")
-            self._check_place(parent, name)
+            self._check_place(item, parent, name, journals)
             change, attributes = Transaction(), self._attributes(item, ino)
-            change.require_unchanged(self._volume, item.key)
-            if item.directory_row:
-                self._add_directory(change, ino, inode, parent, name)
-                change.then += item._replace(restored_as=ino).written(), *attributes[:_ATTRIBUTES_A_STEP]
-            else:
-                inode = inode._replace(flags=inode.flags & ~IN_TRASH)
-                change.then += delete(item.key), trash_rows.set_flags(ino, inode.flags)
-                self._names.add_name(change, parent, name, ino, inode, self._volume.now())
+            for member in members:
+                self._add_item(change, parent, *member)
+            change.then += attributes[:_ATTRIBUTES_A_STEP]
             try:
                 succeeded = await change.apply(self._volume)
             finally:
-                self._invalidate(parent, name, ino)
+                for _, each, number in members:
+                    self._invalidate(parent, each, number)
             if succeeded:
-                if self._store.get(layout.orphan_key(ino)) is None:
-                    self._trash.orphans.over(ino)
+                for _, _, number in members:
+                    if self._store.get(layout.orphan_key(number)) is None:
+                        self._trash.orphans.over(number)
                 await self._add_attributes(ino, attributes[_ATTRIBUTES_A_STEP:])
                 return ino
+
+    def _add_item(self, change: Transaction, parent: int, item: TrashItem, name: bytes, ino: int) -> None:
+        row = self._store.get(item.key)
+        inode = None if row is None else trash_rows.inode_of(self._store, trash_rows.unpack(item.key, row))
+        if inode is None:
+            raise errors.NotFound("it has left the trash meanwhile")
+        change.require_unchanged(self._volume, item.key)
+        if item.directory_row:
+            self._add_directory(change, ino, inode, parent, name)
+            change.then.append(item._replace(restored_as=ino).written())
+        else:
+            inode = inode._replace(flags=inode.flags & ~IN_TRASH)
+            change.then += delete(item.key), trash_rows.set_flags(ino, inode.flags)
+            self._names.add_name(change, parent, name, ino, inode, self._volume.now())
 
     def _add_directory(self, change: Transaction, ino: int, inode: Inode, parent: int, name: bytes) -> None:
         above, now = self._volume.directory(parent), self._volume.now()
@@ -230,6 +306,24 @@ class Restoration:
             if (await self._volume.txn([exists(inode_key(ino))], attributes[:_ATTRIBUTES_A_STEP])).succeeded:
                 del attributes[:_ATTRIBUTES_A_STEP]
             await self._volume.yield_to_loop()
+
+
+def _is_newer_file(inode: Inode | None, item: TrashItem) -> bool:
+    """Whether an inode is a file that was made or written after the item's removal."""
+    return (
+        inode is not None
+        and inode.mode >> 12 != DIRECTORY
+        and max(inode.birth_time, inode.mtime) > item.removed_ns
+    )
+
+
+def _newest(chosen: list[RestorableItem]) -> dict[int, dict[bytes, TrashItem]]:
+    """Returns the newest item of each directory and name."""
+    newest: dict[int, dict[bytes, TrashItem]] = {}
+    for item, parent, *_ in chosen:
+        items = newest.setdefault(parent, {})
+        items[item.name] = _newer(item, items.get(item.name))
+    return newest
 
 
 def _newer(item: TrashItem, other: TrashItem | None) -> TrashItem:

@@ -163,3 +163,40 @@ async def test_a_dry_run_reports_a_name_in_use(a: Admin) -> None:
     assert {"path": b"files/p/a", "reason": "the name 'a' is in use"} in a.items
     with pytest.raises(errors.InvalidArgument, match="true or false"):
         await a.restore(b"p", dry_run="no")
+
+
+@alone_and_in_a_cluster
+async def test_a_database_and_its_journal_return_together_or_not_at_all(a: Admin) -> None:
+    app, rm, other, _ = await _programs(a, b"p/db-wal", b"p/db")
+    await rm.remove(b"p/db", b"p/db-wal")
+    await app.make(b"p/db")
+    assert await _restored(a) == []
+    await a.rename(b"p/db", b"p/db-journal")
+    assert await _restored(a) == []
+    await a.rename(b"p/db-journal", b"elsewhere")
+    await a.limit(b"p", inodes=2)
+    assert await a.usage() == {b"p": (0, 1)}
+    with pytest.raises(errors.QuotaExceeded):
+        await a.restore(b"p")
+    assert await a.names(b"p") == []
+    await a.limit(b"p", inodes=3)
+    assert await _restored(a, b"p/db", to=b"files/p/old") == [b"p/old", b"p/old-wal"]
+    await other.remove(b"p/old-wal")
+    await a.write(b"p/old", b"newer")
+    assert await _restored(a, since_ms=HOUR_MS) == []
+
+
+@alone_and_in_a_cluster
+async def test_what_git_has_removed_stays_away_and_head_returns_last(a: Admin) -> None:
+    repository = b"p/g/", b"p/g/HEAD", b"p/g/objects/", b"p/g/refs/", b"p/g/refs/kept"
+    _, rm, git, later = await _programs(a, b"p/notes", *repository, b"p/g/refs/packed")
+    await rm.remove(b"p/notes")
+    await git.remove(b"p/g/refs/packed")
+    assert await _restored(a) == [b"p/notes"]
+    await later.remove(*reversed(repository))
+    assert await _restored(a, since_ms=HOUR_MS) == [path.rstrip(b"/") for path in repository]
+    assert a.items[-1] == {"path": b"files/p/g/HEAD"}
+    assert await _restored(a, b"p/g") == [b"p/g/refs/packed"]
+    await later.remove(b"p/g/refs/packed", *reversed(repository), b"p/notes", b"p/")
+    await git.make(b"p/", *repository)
+    assert b"q/g/refs/kept" in await _restored(a, to=b"files/q")
