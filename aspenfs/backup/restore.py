@@ -22,10 +22,13 @@ from aspenfs.cluster.members import manager
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.database import MAP_BYTES, StateDb
 from aspenfs.cluster.transfer.blocks import finish_load
+from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY, RETENTION_KEY, TRASH_PREFIX
+from aspenfs.features.snapshots.core import schedule
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import CLUSTER_ID_BYTES, NodeIdentity
 from aspenfs.kv.rows import Row
+from aspenfs.kv.types import prefix_end, put
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Entropy
 
@@ -46,6 +49,7 @@ class RestoreResult(NamedTuple):
     end: BackupTrailer
     lost: tuple[tuple[bytes, str], ...]  # chunks that the backup could not have, and why
     borrowed: tuple[BucketAddress, ...]  # the old cluster's object stores, which a thin backup refers to
+    is_pruning_paused: bool = False
 
 
 def restore(
@@ -94,6 +98,7 @@ def restore(
             node, index = _complete(contents, header, end, directory, node, clock, entropy, segment_bytes)
             with contents.state.read_view() as read_view:
                 borrowed = chunk_placement.borrowed_prefixes(read_view, node.cluster_id)
+            is_paused = contents.state.get(PRUNING_PAUSED_KEY) is not None
         finally:
             contents.close()
         parts = ("blobs", "wal", "state", "cluster.json")
@@ -107,7 +112,7 @@ def restore(
         raise
     state_swap.carry_out(disk)
     state_swap.finish(disk)
-    return RestoreResult(node, index, header, end, contents.lost, borrowed)
+    return RestoreResult(node, index, header, end, contents.lost, borrowed, is_paused)
 
 
 def _require_empty(directory: Path) -> None:
@@ -176,6 +181,7 @@ def _complete(
     node = node._replace(node_id=_new_node(state, entropy))
     entries = new_cluster.OfflineApplier(state, clock, entropy)
     new_cluster.convert_to_new_cluster(entries, node.node_id)
+    _pause_pruning(entries)
     if not header.kept_until_ns:
         chunk_placement.forget_objects(entries)
     if contents.uploads is not None:
@@ -185,6 +191,13 @@ def _complete(
     new_cluster.write_log(directory, node.cluster_id, header.term, index, segment_bytes)
     new_cluster.write_identity(directory, node)
     return node, index
+
+
+def _pause_pruning(entries: new_cluster.OfflineApplier) -> None:
+    """Keeps the snapshots and the trash beyond their time, since they may be the reason for the restore."""
+    prefixes = schedule.KEY, RETENTION_KEY, TRASH_PREFIX
+    if any(entries.engine.range(prefix, prefix_end(prefix), limit=1) for prefix in prefixes):
+        entries.change([put(PRUNING_PAUSED_KEY, b"")])
 
 
 def _new_node(state: StateDb, entropy: Entropy) -> int:

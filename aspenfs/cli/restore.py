@@ -188,6 +188,8 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None) -> None:
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; each begins with an empty directory")
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")
+    if made.is_pruning_paused:
+        click.echo("  it deletes no old snapshots and no expired trash until you run: aspen pruning resume")
     if chunks is None:
         bucket_login.print_borrowed(made.borrowed)
     elif made.borrowed:

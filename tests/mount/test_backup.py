@@ -90,6 +90,7 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     push_a_repository(own_mount, tmp_path / "work")
     (files / "former").write_bytes(former := os.urandom(1_200_000))
     own_mount.aspen("snapshot", "create", "monday")
+    own_mount.aspen("snapshot", "schedule", "yearly=1")
     (files / "former").unlink()
     wanted = tree(files)
     stop = threading.Event()
@@ -118,7 +119,7 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
 
     other = Mount()
     try:
-        other.aspen("restore", str(target), "--name", "demo2")
+        assert b"aspen pruning resume" in other.aspen("restore", str(target), "--name", "demo2")
         other.start(spec="demo2")
         restored = tree(other.mountpoint / "files")
         assert {name: what for name, what in restored.items() if "load" not in name} == wanted
@@ -130,6 +131,9 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
         assert b"clean" in other.aspen("check")
         status = json.loads(other.aspen("status", "--json"))
         assert status["healthy"], status
+        assert "pruning is paused" in str(status["warnings"])
+        assert other.aspen("pruning", "resume") == b"pruning is resumed\n"
+        assert b"pruning" not in other.aspen("status")
         other.assert_healthy()
         other.stop()
         assert b"clean" in other.aspen("check", "--offline")

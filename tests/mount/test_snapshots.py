@@ -85,6 +85,22 @@ def test_a_snapshot_stays_as_it_was_and_other_programs_copy_it(node: Node, tmp_p
     assert "no snapshot has secrets" in refused(node, "snapshot", "restore", "one", "secrets/secret/db")
 
 
+def test_the_manuals_incremental_backup_copies_only_what_has_changed(node: Node, tmp_path: Path) -> None:
+    page = (Path(__file__).parents[2] / "docs/backups.md").read_text()
+    recipe = page.split("## Incremental backups")[1].split("```")[1].removeprefix("sh")
+    node.sh("cd files; echo 1 | tee same changed gone; touch -d @1.1 changed")
+    for _ in range(2):
+        node.sh(f"PATH={BIN}:$PATH MOUNT={node.mountpoint} BACKUPS={tmp_path}/backups{recipe}")
+        node.sh("cd files; echo 2 > changed; touch -d @1.2 changed; rm -f gone")
+    latest, first, second = (
+        {path.name: (path.read_text().strip(), path.stat().st_nlink) for path in each.iterdir()}
+        for each in sorted(tmp_path.glob("backups/*"))
+    )
+    assert first == {"same": ("1", 2), "changed": ("1", 1), "gone": ("1", 1)}
+    assert latest == second == {"same": ("1", 2), "changed": ("2", 1)}
+    assert not node.sh("ls .snapshots")
+
+
 def test_a_time_leads_to_the_latest_snapshot_before_it(node: Node) -> None:
     assert "No such file" in failure(node, "ls .snapshots/@now/")
     take(node, "first")

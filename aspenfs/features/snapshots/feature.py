@@ -60,6 +60,11 @@ FEATURE: Final = Feature(
     chunks={b"v/k": _chunks_of},
     essential=_essential,
     commands={
+        "pruning": (
+            "aspenfs.features.snapshots.cli.pruning",
+            "pruning",
+            "Let a restored cluster delete old data: resume.",
+        ),
         "snapshot": (
             "aspenfs.features.snapshots.cli.snapshot",
             "snapshot",

@@ -17,6 +17,7 @@
     f/u                 usage     number of inodes, i64
     f/q, f/v, f/p <id>  quota     a directory's limits, its usage, a pending walk (`quotas/rows.py`)
     f/c, f/t <id> ...   trash     the retention, and the removed names of an inode (`trash/rows.py`)
+    f/z                 paused    the cluster was restored, and prunes no trash and no snapshots; empty
 
 <x> is u64 big-endian, so that byte order is numeric order; numbers inside values are little-endian.
 """
@@ -49,6 +50,7 @@ QUOTA_USAGE_PREFIX: Final = b"f/v"
 PENDING_PREFIX: Final = b"f/p"
 RETENTION_KEY: Final = b"f/c"
 TRASH_PREFIX: Final = b"f/t"
+PRUNING_PAUSED_KEY: Final = b"f/z"
 COUNTER_PREFIXES: Final = (CHUNK_PREFIX, USAGE_KEY, QUOTA_USAGE_PREFIX)  # all nodes add to these rows
 
 FORMAT: Final = 1

@@ -331,5 +331,7 @@ def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -
     ]
     empty = "there is no schedule: `aspen snapshot schedule hourly=24,daily=7` sets one"
     print_table(("PERIOD", "KEEPS", "HAS", "NEXT"), rows, empty=empty)
+    if result.get("pruning_paused"):
+        click.echo("this cluster was restored, and deletes none until you run `aspen pruning resume`")
     if left := len(result["no_longer_expiring"]):
         click.echo(f"no longer expiring: {_count(left, 'snapshot')} of periods that the schedule has lost")

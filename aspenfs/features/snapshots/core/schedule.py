@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX, Catalog
 from aspenfs.kv.snapshots import KEYSPACE, LEVEL, NAMED
 from aspenfs.kv.store import Store
@@ -103,13 +104,13 @@ async def change(catalog: Catalog, keep: Mapping[str, int]) -> None:
 
 
 async def run(catalog: Catalog) -> None:
-    """Takes the snapshots that are due, and deletes those beyond the counts."""
+    """Takes the snapshots that are due, and deletes those beyond the counts unless pruning is paused."""
     store = catalog.store
     try:
         for period in read(store).keep:
             await _take_if_due(catalog, period)
     finally:  # on a full disk too
-        for period, count in read(store).keep.items():
+        for period, count in () if store.get(PRUNING_PAUSED_KEY) else read(store).keep.items():
             for snapshot in [one for one in catalog.all() if one.period == period][:-count]:
                 await store.barrier()
                 if read(store).keep.get(period) == count:

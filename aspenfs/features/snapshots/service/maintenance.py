@@ -9,6 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.references import count_in, digest_of
+from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
@@ -24,6 +25,10 @@ SCHEDULE_S: Final = 2.0
 DROP_S: Final = 1.0
 DROP_AGAIN_S: Final = 0.01  # between two steps of a deletion, which leaves half the time to users
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # the status reports those
+_PAUSED: Final = ClusterProblem(
+    "pruning is paused, since this cluster was restored from a backup: old snapshots and expired trash stay",
+    "take what you need from them, and then run `aspen pruning resume`",
+)
 
 
 class SnapshotsMonitor:
@@ -55,9 +60,10 @@ class SnapshotsMonitor:
         try:
             count, now_s = len(self._catalog.all()), self._catalog.clock.time_ns() // 10**9
             missed = sorted(schedule.read(self._catalog.store).missed(now_s), key=lambda one: one[1])
+            is_paused = self._catalog.store.get(PRUNING_PAUSED_KEY) is not None
         except _UNREADABLE:
             return ()
-        found = []
+        found = [_PAUSED] if is_paused else []
         if missed:
             period, due_s = missed[0]
             advice = "it needs a majority, room on the disks and right clocks; try `aspen snapshot create`"

@@ -1,10 +1,11 @@
-"""The methods `snapshot.*` of the control socket (docs/dev/design/control-socket.md)."""
+"""The methods `snapshot.*` and `pruning.resume` of the control socket (docs/dev/design/control-socket.md)."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
+from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
 from aspenfs.features.snapshots.core.actions import OF_RESTORES, SKIPPED, UNCHANGED
@@ -12,6 +13,7 @@ from aspenfs.features.snapshots.core.catalog import Snapshot
 from aspenfs.features.snapshots.service.job import Diff, PresentRows, Report, Restore, shown
 from aspenfs.features.snapshots.service.parts import supported
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.kv.types import delete, exists
 
 T = TypeVar("T")
 _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"
@@ -59,6 +61,7 @@ class SnapshotControl:
             "snapshot.diff": command(self._diff, "name", "later", "path"),
             "snapshot.restore": command(self._restore, "name", "path", "to", *_RESTORE_FLAGS),
             "snapshot.schedule": command(self._schedule, "schedule"),
+            "pruning.resume": command(self._resume_pruning),
         }
 
     def _find(self, call: Call, name: str = "name") -> Snapshot:
@@ -173,4 +176,10 @@ class SnapshotControl:
             for period, count in found.keep.items()
         ]
         unscheduled = [one.name for one in snapshots if one.period and one.period not in found.keep]
-        return {"periods": periods, "no_longer_expiring": unscheduled}
+        is_paused = self._store.get(PRUNING_PAUSED_KEY) is not None
+        return {"periods": periods, "no_longer_expiring": unscheduled, "pruning_paused": is_paused}
+
+    async def _resume_pruning(self, call: Call) -> Any:
+        result = await self._store.txn([exists(PRUNING_PAUSED_KEY)], [delete(PRUNING_PAUSED_KEY)])
+        await self._store.committed()
+        return {"resumed": result.succeeded}

@@ -6,9 +6,11 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.kv.types import delete, put
 from tests.features.subject import CountingEntropy, StepClock
 
 
@@ -54,6 +56,15 @@ def test_each_period_gets_one_snapshot_and_the_oldest_go():
     assert cluster.names_at("2026-12-27T05:20") == later[:-1]
     trio.run(schedule.change, cluster.catalog, schedule.parse("off"))
     assert cluster.names_at("2027-01-01T00:00") == later[:-1]
+
+
+def test_while_pruning_is_paused_snapshots_are_taken_and_none_is_deleted():
+    cluster = Cluster("yearly=1", "2026-12-24T22:30")
+    cluster.names_at("2026-12-24T22:30")
+    trio.run(cluster.catalog.store.txn, [], [put(PRUNING_PAUSED_KEY, b"")])
+    assert cluster.names_at("2027-01-01T00:00") == ["yearly-2026", "yearly-2027"]
+    trio.run(cluster.catalog.store.txn, [], [delete(PRUNING_PAUSED_KEY)])
+    assert cluster.names_at("2027-01-01T00:01") == ["yearly-2027"]
 
 
 def test_weeks_months_and_years_follow_the_calendar():

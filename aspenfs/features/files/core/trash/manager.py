@@ -79,6 +79,8 @@ class Trash:
         """Deletes the expired items. It is cheap to call often, because it scans only when an item is
         overdue.
         """
+        if self._store.get(layout.PRUNING_PAUSED_KEY):
+            return
         now, retention_ns = self._volume.now(), trash_rows.retention_ns(self._store)
         if now < self._due_ns and retention_ns == self._retention_ns:
             return

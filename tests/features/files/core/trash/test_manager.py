@@ -9,9 +9,10 @@ import trio
 from aspenfs import errors
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
+from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.service import events as files_events
-from aspenfs.kv.types import delete_range
+from aspenfs.kv.types import delete, delete_range, put
 from aspenfs.limits import TRASH_PAUSE_S
 from tests.coherence.hosts import Hosts, run, together
 from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
@@ -149,6 +150,18 @@ async def test_expiry_frees_everything_but_not_early_and_not_an_open_file(a: Adm
     await file.release()
     await trio.sleep(5)
     assert not set(a.kinds_of_rows()) & set(b"deotx")
+
+
+@alone_and_in_a_cluster
+async def test_nothing_expires_while_pruning_is_paused(a: Admin) -> None:
+    await _project(a)
+    await a.call("trash.keep", retention_ms=1_000)
+    await a.remove_tree(b"p")
+    await trio.sleep(5)
+    for change, count in ((put(PRUNING_PAUSED_KEY, b""), 5), (delete(PRUNING_PAUSED_KEY), 0)):
+        await a.store.txn([], [change])
+        await a.files.trash.expire()
+        assert len(await a.trashed()) == count
 
 
 @alone_and_in_a_cluster
