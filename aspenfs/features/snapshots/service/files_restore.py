@@ -296,14 +296,16 @@ class FilesRestore(_Pass):
         inner = _Pass(job, self._old, self._tree, self._filesystem, kept)
         inner.copies.maps.append(self.copies)
         inner.sources.maps.append(self.sources)
+        if not is_dry_run:
+            self._report.show_staged(report)
         await inner.restore_all(parent, members)
-        self._report.bytes += report.bytes
         return inner, report
 
     async def _accept(self, inner: _Pass, report: HeldReport) -> None:
         self.copies.update(inner.copies.maps[0])
         self.sources.update(inner.sources.maps[0])
         self.separate += inner.separate
+        self._report.show_staged(None)
         await report.pass_to(self._report)
 
 

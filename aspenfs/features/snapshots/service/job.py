@@ -27,6 +27,7 @@ class Report:
     def __init__(self, call: Call, quiet: Sequence[str] = ()) -> None:
         self._call, self._quiet = call, quiet
         self.counts, self.bytes = Counter[str](), 0
+        self._staged: Report | None = None
         self._entries: list[dict[str, Any]] = []
         self._turn_at = self._beat_at = trio.current_time()
 
@@ -47,7 +48,14 @@ class Report:
 
     async def flush(self) -> None:
         entries, self._entries, self._beat_at = self._entries, [], trio.current_time()
-        await self._call.item({"entries": entries, "done": self.counts.total(), "bytes": self.bytes})
+        parts = [self, self._staged] if self._staged else [self]
+        done, size = sum(one.counts.total() for one in parts), sum(one.bytes for one in parts)
+        await self._call.item({"entries": entries, "done": done, "bytes": size})
+
+    def show_staged(self, staged: "Report | None") -> None:
+        """Includes work that has not taken effect yet in the progress, until the next call."""
+        self.bytes += self._staged.bytes if self._staged else 0
+        self._staged = staged
 
 
 class HeldReport(Report):
