@@ -25,6 +25,7 @@ from aspenfs.backup.verification import BackupProgress, BackupVerifier, NullBack
 from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.state.database import StateDb
+from aspenfs.features.files.core import units
 from aspenfs.kv.rows import Row
 from aspenfs.limits import MIB
 
@@ -230,10 +231,29 @@ class _Copy(_Rows):
         """Removes the files for which a chunk has not come, sets the attributes, and names the copy."""
         top = self._begin()
         incomplete = {path for (path,) in self._plan.execute("SELECT DISTINCT path FROM extents")}
+        if stat.S_ISREG(top.attr.mode):
+            self._refuse_part_of_database(top.name)
         self._complete(top, self._draft, incomplete)
         if self.result.entries:
             self._require_absent()
             os.rename(self._draft, self.result.path)
+
+    def _refuse_part_of_database(self, name: bytes) -> None:
+        """Raises InvalidArgument if a database would leave its journal, or get one of another time."""
+        with open(self._draft, "rb") as file:
+            if not units.HEADER.match(file.read(units.HEADER_BYTES)):
+                return
+        journals, above = [name + suffix for suffix in units.JOURNALS], self.names[:-1]
+        for entry in BackupEntries(self.state, self._time_ns).find(above).children():
+            if entry.name in journals and entry.attr.size and not entry.name.endswith(b"-shm"):  # an index
+                raise errors.InvalidArgument(
+                    f"{os.fsdecode(name)} is incomplete without its journal {os.fsdecode(entry.name)}: "
+                    f"take both out with --path {os.fsdecode(b'/'.join(above))}"
+                )
+        for other in (*journals, units.database_of(name)):
+            if os.path.lexists(path := self.result.path.parent / os.fsdecode(other)):
+                advice = "name another directory with --to"
+                raise errors.InvalidArgument(f"{path} belongs to a database of another time: {advice}")
 
     def _complete(self, entry: Entry, path: bytes, incomplete: set[bytes]) -> None:
         attr, result = entry.attr, self.result

@@ -16,6 +16,7 @@ from aspenfs.kv.types import merge, patch, put, set_attributes
 from tests.backup.backed_up import FILES, backup_of, on_a_node, taken
 from tests.backup.test_online_backup import damage
 from tests.features.files.core.volumes import CALLER
+from tests.features.subject import Mounted
 
 REFUSED, USAGE = 1, 2
 BAD_NAMES = [b"..", b"../escaped", b"link/escaped", b"", b"a\0"]
@@ -40,6 +41,8 @@ def backups(tmp_path_factory):
         for name, ino in ((b"a", two.ino), (b"b", two.ino), (b"c\n", small.ino)):
             await tree.link(ino, good.ino, name)
         await tree.symlink(good.ino, b"link", b"..", CALLER)
+        for name in (b"closed", b"running", b"running-wal"):
+            await Mounted(tree).create(b"bad/" + name, b"SQLite format 3\0")
         await tree.mknod(1, b"setuid", stat.S_IFREG | 0o6755, 0, CALLER)
         await store.txn([], [put(b"k/app/../up", b"dots"), put(b"k/app/db", b"db1"), put(b"k/app/none", b"")])
         await store.txn([], [merge(b"k/app/db", set_attributes({"mode": 0o640, "x.note": b"=kept"}))])
@@ -62,6 +65,14 @@ def in_an_empty_directory(tmp_path, monkeypatch):
 
 def restore(backup, *words):
     return CliRunner().invoke(aspen, ["restore", "-", *words], input=backup)
+
+
+def test_a_database_neither_leaves_its_journal_nor_gets_another(backups):
+    assert "with --path files/bad" in restore(backups["whole"], "--path", "files/bad/running").stderr
+    Path("closed-wal").touch()
+    assert "of another time" in restore(backups["whole"], "--path", "files/bad/closed").stderr
+    assert os.listdir() == ["closed-wal"]
+    assert restore(backups["whole"], "--path", "files/bad/closed", "--to", "other").exit_code == 0
 
 
 def test_a_file_is_taken_out_once_and_replaces_nothing(backups):
