@@ -5,6 +5,9 @@ current record is only under the key itself. A deletion also stores a tombstone 
 (key, revision of the deletion). One row per revision lists the changed keys, each with the mod revision that
 it replaced. Watches replay these rows, and compaction walks them.
 
+A version whose successor has the same value, as after chmod(2), is stored without it and marked `_SHARED`.
+Readers take the value from the next version that has one, which compaction never drops first.
+
 Compaction at C drops each version whose successor is *below* C. Everything visible at C or later stays,
 including the previous values of the events at C and its deletions.
 """
@@ -17,7 +20,7 @@ from typing import NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.kv import keys
+from aspenfs.kv import keys, levels
 from aspenfs.kv.state import Effect, State, first, internal
 from aspenfs.kv.types import NO_ATTRIBUTES, Batch, Event, Record, prefix_end
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX
@@ -26,6 +29,8 @@ CHANGED_END = prefix_end(keys.CHANGED_AT)
 _packer = msgpack.Packer()  # shared: creating a packer costs three times as much as packing
 _LEAP = struct.Struct(">QQ")  # the first revision that was left out, and the one at which history goes on
 _MANY = 100  # from so many changes on, a fresh packer is used: `_packer` would keep the memory
+_SHARED = ""  # the attribute that marks a version without its value; no other has an empty name
+_SHARE_BYTES = 1024  # a value of n times this size is still stored after n versions, which bounds the search
 
 
 class ChangedKey(NamedTuple):
@@ -36,9 +41,9 @@ class ChangedKey(NamedTuple):
     deleted: bool
 
 
-def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
+def recorded(index: int, events: Sequence[Event], state: State | None = None) -> list[Effect]:
     """Returns the effects that add the `events` of entry `index` to the history, for keyspaces that
-    have one.
+    have one. Values are shared if the feature level of `state` allows it.
     """
     effects: list[Effect] = []
     changes: list[tuple[bytes, int, bool]] = []  # the fields of `ChangedKey`
@@ -48,6 +53,8 @@ def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
         replaced = 0
         if previous is not None:
             replaced = previous.mod_revision
+            if record is not None and state is not None and _can_share(state, previous, record):
+                previous = previous._replace(value=b"", attributes={_SHARED: 1, **previous.attributes})
             effects.append((keys.version_key(key, replaced), previous))
         if record is None:
             effects.append((keys.version_key(key, index), Record(b"", 0, index, 0, 0, 0, NO_ATTRIBUTES)))
@@ -56,6 +63,26 @@ def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
         pack = _packer.pack if len(changes) < _MANY else msgpack.packb
         effects.append((keys.changed_key(index), internal(index, pack(changes))))
     return effects
+
+
+def _can_share(state: State, previous: Record, record: Record) -> bool:
+    return (
+        previous.value == record.value
+        and previous.version % (len(record.value) // _SHARE_BYTES + 1) != 0
+        and levels.in_force(state) >= levels.SHARED_VALUES
+    )
+
+
+def _whole(state: State, key: bytes, version: Record) -> Record:
+    """Returns a stored version of `key` as it was, with its value."""
+    if _SHARED not in version.attributes:
+        return version
+    later = state.items(keys.version_key(key, version.mod_revision), prefix_end(keys.versions_prefix(key)))
+    holder = next((one for _, one in later if _SHARED not in one.attributes), None) or state.get(key)
+    if holder is None or not holder.version:
+        raise errors.Corrupt("state", 0, f"an old version of {key!r} has no value", "run `aspen check`")
+    attributes = {name: value for name, value in version.attributes.items() if name != _SHARED}
+    return version._replace(value=holder.value, attributes=attributes)
 
 
 def compacted(state: State) -> int:
@@ -135,7 +162,7 @@ def get_at(state: State, key: bytes, revision: int) -> Record | None:
         return live
     prefix = keys.versions_prefix(key)
     found = first(state, prefix, prefix + keys.pack_u64(revision + 1), reverse=True)
-    return found[1] if found is not None and found[1].version else None
+    return _whole(state, key, found[1]) if found is not None and found[1].version else None
 
 
 def items_at(
@@ -157,7 +184,7 @@ def items_at(
                 here = next(live, None)
             there = next(old, None)
         if record.version and record.mod_revision <= revision:
-            yield key, record
+            yield key, _whole(state, key, record)
 
 
 def _versions_at(
@@ -202,7 +229,11 @@ def _event(state: State, change: ChangedKey, at: int) -> Event:
         if record is None or record.mod_revision != at:
             record = state.get(keys.version_key(change.key, at))
     previous = state.get(keys.version_key(change.key, change.replaced)) if change.replaced else None
-    return Event(change.key, record, previous)
+    return Event(
+        change.key,
+        record and _whole(state, change.key, record),
+        previous and _whole(state, change.key, previous),
+    )
 
 
 def _changes(row: Record) -> list[ChangedKey]:

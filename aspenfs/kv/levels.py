@@ -39,6 +39,7 @@ LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free i
 IROH: Final = 4  # members with addresses of Iroh, at which older releases could not reach them
 FINGERPRINTS: Final = 5  # a publish names its caller, which an older leader would refuse
 TIMED_DEDUP: Final = 5  # a client's last result stays for an hour, where older releases would drop it
+SHARED_VALUES: Final = 5  # an old version in the history may leave out a value that its successor has
 
 KNOWN: Final = 5  # the highest level that this release supports
 

@@ -100,10 +100,10 @@ def run(
     result = _new(TxnResult, (index, succeeded, responses))
     if not after:
         return _new(Outcome, (result, (), ()))
-    return _outcome(index, result, before, after)
+    return _outcome(state, index, result, before, after)
 
 
-def _outcome(index: int, result: TxnResult, before: Known, after: Known) -> Outcome:
+def _outcome(state: State, index: int, result: TxnResult, before: Known, after: Known) -> Outcome:
     """Builds the outcome of the changes in `after`, with the history rows and lease attachments
     they entail.
     """
@@ -128,14 +128,14 @@ def _outcome(index: int, result: TxnResult, before: Known, after: Known) -> Outc
             old, new = previous.lease if previous else 0, record.lease if record else 0
             effects += leases.moved(index, key, old, new)
     if historic:
-        effects += history.recorded(index, events)
+        effects += history.recorded(index, events, state)
     return _new(Outcome, (result, effects, events))
 
 
 def removal(state: State, index: int, to_delete: Sequence[bytes], result: int | None) -> Outcome:
     """Returns the outcome of deleting the keys `to_delete`, all of which exist, as entry `index`."""
     before = {key: state.get(key) for key in to_delete}
-    changes = _outcome(index, TxnResult(index, True, ()), before, dict.fromkeys(to_delete))
+    changes = _outcome(state, index, TxnResult(index, True, ()), before, dict.fromkeys(to_delete))
     return Outcome(result, changes.effects, changes.events)
 
 

@@ -196,3 +196,21 @@ def test_history_keys_keep_the_order_of_user_keys_and_never_mix_them(first: byte
 def test_what_is_no_history_key_is_corrupt(stored: bytes) -> None:
     with pytest.raises(errors.Corrupt):
         keys.split_version_key(stored)
+
+
+@pytest.mark.parametrize(("level", "copies"), [(4, 101), (5, 3)])
+def test_the_history_shares_a_value_that_stays_and_reads_as_if_it_did_not(level: int, copies: int) -> None:
+    log, value, records = Log(), bytes(64 << 10), {}
+    log.run(commands.LEVEL, level)
+    touches = [put(b"k/a", value, 0, {"mtime": time}) for time in range(100)]
+    for operation in (*touches, delete(b"k/a"), touches[0], *[put(b"k/a", b"x" * 9000)] * 2):
+        log.txn(operation)
+        records[log.index] = log.state.get(b"k/a")
+    assert [log.state.get(key).value for key in log.keys(keys.VERSION_OF)].count(value) == copies
+    for oldest in (2, 80):
+        log.run(commands.COMPACT, oldest)
+        for at in range(oldest, max(records) + 1):
+            assert history.get_at(log.state, b"k/a", at) == records[at]
+            assert dict(history.items_at(log.state, b"k/", b"k0", at)).get(b"k/a") == records[at]
+            _, batch = history.next_batch(log.state, b"k/", b"k0", at, at)
+            assert batch.events == [(b"k/a", records[at], records.get(at - 1))]
