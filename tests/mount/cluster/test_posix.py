@@ -16,8 +16,8 @@ from tests.sizes import long_only, sized
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True
 
-# What would take minutes here, and what is true a second later only: an orphan counts until all let go of it.
-LEFT_OUT: Final = ("ext4", "a_large_directory", "emptied_while", "inodes_are_counted")
+# These would take minutes here.
+LEFT_OUT: Final = ("ext4", "a_large_directory", "emptied_while")
 # These run with --long: cases about one file, which the random calls below cover on several mounts, and cases
 # that make hundreds of names for a question that a single node answers in the same way.
 LONG_ONLY: Final = (
