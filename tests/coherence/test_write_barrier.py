@@ -69,7 +69,7 @@ def calls(tree: Any, ino: int, file: OpenFile) -> dict[str, Any]:
     other.pid = CALLER.pid + 1
     return {
         "write": (partial(file.write, 0, b"x"), both),
-        "fallocate": (partial(file.allocate, 0, 0, 100, False), both),
+        "fallocate": (partial(file.allocate, 0, 0, 100, False), nowsync),
         "create": (partial(create, b"new", flags=os.O_WRONLY), both),
         "O_TRUNC": (partial(tree.open, ino, os.O_WRONLY | os.O_TRUNC, CALLER), both),
         "chmod by the writer": (partial(setattr_, SetAttr(mode=0o600), CALLER), both),
@@ -386,6 +386,67 @@ def test_a_stream_of_writes_takes_few_transactions_and_nothing_overtakes_it(then
         assert await file.read(599 * 4096 - 1, 2) == bytes([598 % 256, 599 % 256])
 
     with_holder(test)
+
+
+async def database(a: Mount, pages: int) -> OpenFile:
+    """Returns the file f, with pages that are not committed. It is written as by the kernel."""
+    file = await a.tree.open((await a.tree.lookup(1, b"f")).ino, os.O_RDWR, CALLER)
+    file.request = 1
+    for number in range(pages):
+        await file.write(8192 * number, b"%8192d" % number)
+    return file
+
+
+@pytest.mark.parametrize("pages", [3, 300])
+def test_lost_pages_are_written_again_in_order_before_anything_reads_them(pages: int) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await database(a, pages)
+        await file.write(0, b"%8192d" % pages)
+        a.store.cut = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+        a.store.go_on()
+        while not a.tree.gate.error_count:  # noqa: ASYNC110
+            await trio.sleep(0.0001)
+        found = bytes(await file.read(0, 8192 * pages))
+        assert list(map(int, found.split())) == [pages, *range(1, pages)]
+        with pytest.raises(errors.Lost):
+            await file.sync(False)
+
+    with_holder(test, "wsync")
+
+
+@pytest.mark.parametrize("change", ["other host", "lost chmod", "lost O_TRUNC"])
+def test_lost_pages_land_neither_on_later_bytes_nor_without_an_earlier_change(change: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file = await database(a, 1)
+        if change == "lost chmod":
+            await a.tree.setattr(ino, SetAttr(mode=0o600), CALLER)
+        elif change == "lost O_TRUNC":
+            await a.tree.open(ino, os.O_WRONLY | os.O_TRUNC, CALLER)
+        await file.write(0, b"x")
+        a.store.cut = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+        if change == "other host":
+            await trio.sleep(1)
+            await b.host.mounted.append(b"f", b"er")
+        a.store.go_on()
+        await trio.sleep(1)
+        assert await file.read(0, 9) == (b"older" if change == "other host" else b"old")
+
+    with_holder(test, "wsync")
+
+
+def test_a_steady_writer_keeps_only_its_uncommitted_pages() -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file, kept = await database(a, 0), a.tree.gate.replay._writes
+        for number in range(600):
+            await file.write(100 * number, bytes(100))
+            await trio.sleep(0.005)
+            assert 0 < len(kept) < 150
+        await file.sync(False)
+        assert not kept
+
+    with_holder(test, "wsync")
 
 
 def test_the_rest_of_a_stream_is_lost_with_its_beginning() -> None:

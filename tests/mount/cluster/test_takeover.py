@@ -5,6 +5,7 @@ import fcntl
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -99,6 +100,15 @@ def test_a_crash_reports_uncommitted_writes_to_their_files_alone(cluster: Cluste
         assert [row["paths"] for row in node.call("status")["losses"]] == [["files/lost"]]
         with pytest.raises(errors.Lost):
             node.call("sync")
+
+
+def test_a_database_reads_back_the_pages_that_a_crash_has_not_let_commit(cluster: Cluster) -> None:
+    node = next(each for each in cluster if each is not cluster.wait_leader())
+    path, pages = node.mountpoint / "files/table", [os.urandom(8192) for _ in range(40)]
+    with suppress(OSError), path.open("x+b", buffering=0) as table:  # its close may report the crash
+        table.writelines(pages)
+        node.crash()
+    assert path.read_bytes() == b"".join(pages)
 
 
 @long_only

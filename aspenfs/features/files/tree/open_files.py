@@ -188,6 +188,7 @@ class OpenFiles:
         if mode != inode.mode or self.attributes.has_capabilities(ino, inode):
             await self.gate.enter()
             await self.attributes.drop_privileges(ino, set_ids=unprivileged, is_member=is_member)
+            self.gate.replay.note_other_change(ino)
 
     async def track_chunks(self, ino: int, objects: ObjectTier) -> None:
         """Makes `objects.flush` also wait for the chunks that an earlier daemon has written to a file."""
@@ -274,8 +275,17 @@ class OpenInode(ErrorReportingFile):
         if (self.direct_io or unprivileged) and not mapped:
             await files.before_write(ino, unprivileged, is_member)
         appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
+        # A client's write has no `request`. It is never replayed, since the client may have gone elsewhere.
+        is_read_back = self.flags & os.O_ACCMODE == os.O_RDWR and bool(self.request) and not appends
         await self.gate.write(
-            ino, offset, data, fence, appends=appends, cached=not self.direct_io, mapped=bool(mapped)
+            ino,
+            offset,
+            data,
+            fence,
+            appends=appends,
+            cached=not self.direct_io,
+            mapped=bool(mapped),
+            is_read_back=is_read_back,
         )
         return len(data)
 
@@ -316,6 +326,8 @@ class OpenInode(ErrorReportingFile):
             await check_quota(files.volume, ino, offset, length)
             await files.ranges.clear(ino, end, end, fence, extends=extends)  # changes only size and times
         await self.after_change()
+        if self.flags & os.O_ACCMODE == os.O_RDWR:  # a database relies on the new size, which is not replayed
+            await self.gate.leave(ino)
 
     async def seek(self, offset: int, whence: int) -> int:
         files, ino, ranges = self.files, self.ino, self.files.ranges

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, scopes
+from aspenfs.features.files.core.replay import KEPT_BYTES_MAX, WriteReplay
 from aspenfs.features.files.core.volume import Fence, Volume
 from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
@@ -43,6 +44,7 @@ class WriteBarrier:
         self._volume, self._store, self._writer, self._mount = volume, volume.store, writer, mount
         self._delegations, self._is_open, self._waits_always = volume.delegations, is_open, waits_always
         self._write_buffer = WriteBuffer(writer, self._on_failure, mount.invalidate_data)
+        self.replay = WriteReplay(writer, self._write_buffer, mount.invalidate_data)
         self.error_count = 0  # failures of changes that had returned; it numbers them
         self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # by open inode; 0 stands for all
         self._unsynced: dict[int, errors.AspenError] = {}  # no fsync(2) has reported them; the oldest first
@@ -94,17 +96,19 @@ class WriteBarrier:
         A read passes its inode. A change passes none and flushes all files, so that it cannot overtake any
         write.
         """
-        runs = self._write_buffer.runs
-        if not runs:
+        runs, replays = self._write_buffer.runs, self.replay.running
+        if not (runs or replays):
             return False
-        for each in list(runs) if ino is None else (ino,):
+        for each in [*runs, *replays] if ino is None else (ino,):
             await self._write_buffer.finish(each)
+            if each in replays:
+                await replays[each].wait()
         return True
 
     def is_committed(self) -> bool:
         """Whether no write is buffered, and all accepted work is committed or lost."""
         ahead = self._store.ahead
-        return not self._write_buffer.runs and ahead.settled == ahead.position
+        return not (self._write_buffer.runs or self.replay.running) and ahead.settled == ahead.position
 
     async def before_write_check(self, ino: int) -> None:
         """Recalls a file from another holder before a write checks its mode. This is skipped within a split
@@ -121,6 +125,11 @@ class WriteBarrier:
         `parent` is another directory that the change has given a name. Raises Lost, or NoQuorum, after which
         the change may still take effect.
         """
+        if close_follows and not self._store.alone:
+            self.replay.note_other_change(ino)
+        await self._leave(ino, close_follows, parent)
+
+    async def _leave(self, ino: int, close_follows: bool, parent: int = 0) -> None:
         if self._delegations.is_under_way(ino):
             if self._returns_early(close_follows):
                 self._uncommitted.setdefault(ino, None)
@@ -137,10 +146,19 @@ class WriteBarrier:
         return self._delegations.nowsync or (close_follows and self._mount.sends_flush)
 
     async def write(
-        self, ino: int, offset: int, data: bytes, fence: Fence, *, appends: bool, cached: bool, mapped: bool
+        self,
+        ino: int,
+        offset: int,
+        data: bytes,
+        fence: Fence,
+        *,
+        appends: bool,
+        cached: bool,
+        mapped: bool,
+        is_read_back: bool = False,
     ) -> None:
         """Performs one WRITE request. `cached` means that it comes through the page cache, `mapped` that it
-        comes from a memory mapping.
+        comes from a memory mapping, and `is_read_back` that its program may read the bytes before it syncs.
         """
         tasks = self._volume.tasks
         if tasks is None or (self._store.alone and not self._write_buffer.runs):
@@ -151,12 +169,22 @@ class WriteBarrier:
                 await self._write_buffer.finish(other)
         # Without FLUSH, close(2) would return while bytes are still in a run. It does not follow a mapping.
         may_defer = self._mount.sends_flush and not (self._waits_always or mapped)
+        if ino in self.replay.running:
+            await self.enter(ino)
+        is_kept = (
+            is_read_back and len(data) <= KEPT_BYTES_MAX and fence is None and not self._delegations.nowsync
+        )
+        mtime = self.replay.before_write(ino) if is_kept else 0
         await self._write_buffer.write(
             tasks, ino, offset, data, fence, appends=appends, cached=cached, may_defer=may_defer
         )
+        if is_kept:
+            self.replay.keep(ino, offset, data, mtime)
+        else:
+            self.replay.note_other_change(ino)
         if ino in self._write_buffer.runs:
             self._uncommitted.setdefault(ino, None)
-        await self.leave(ino, close_follows=True)
+        await self._leave(ino, close_follows=True)
 
     def abandon(self, ino: int) -> None:
         """Keeps the buffered writes of a file from landing on top of another node's later ones."""
@@ -174,6 +202,7 @@ class WriteBarrier:
     # --- takeover ---
 
     def _note_committed(self) -> None:
+        self.replay.drop_committed()
         for ino in list(self._uncommitted):
             if ino not in self._write_buffer.runs and not self._delegations.is_under_way(ino):
                 del self._uncommitted[ino]
@@ -231,6 +260,7 @@ class WriteBarrier:
         unsynced = self._unsynced | dict.fromkeys(lost, error)
         self._unsynced = dict(list(unsynced.items())[-LOST_INODES_MAX:])
         self._renamable = self._renamable.intersection(self._unsynced).difference(lost)
+        self.replay.start(lost)
         self._record_errors()
 
     def before_link(self, ino: int) -> None:

@@ -1,0 +1,138 @@
+"""Keeps small writes in the ledger until their commit, and writes them again after a loss.
+
+A database reads its pages back long before it syncs them, and would build on a file that has silently gone
+back in time. The loss is reported all the same, since a replay is not always possible
+(docs/dev/design/writes.md). `features/files/tree/write_barrier.py` chooses the writes, and makes calls wait.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.files.core.write_buffer import WriteBuffer
+from aspenfs.features.files.core.writer import FileWriter
+from aspenfs.kv.watch import Signal
+from aspenfs.limits import CHUNK_BYTES_MAX, KIB
+
+KEPT_BYTES_MAX: Final = 64 * KIB  # of one write: pages are smaller, and a copy would slow large streams
+
+
+class _Write(NamedTuple):
+    """A write in the ledger. While no other host changes the file, its mtime is between the two times."""
+
+    ino: int
+    offset: int
+    data: bytes
+    mtime_before_ns: int
+    returned_ns: int
+
+
+@dataclass(slots=True)
+class _Progress:
+    number: int  # the key of its `_Write`
+    run: object = None  # that has its bytes
+    position: int | None = None  # by which it is accepted, once it has left its run
+
+
+class WriteReplay:
+    """The kept writes of one mount. The limits of runs and of accepted transactions bound them.
+
+    `running` has a signal for the end of each file's replay, at which `invalidate(ino)` is called.
+    """
+
+    def __init__(self, writer: FileWriter, buffer: WriteBuffer, invalidate: Callable[[int], None]) -> None:
+        self._writer, self._volume, self._buffer, self._invalidate = writer, writer.volume, buffer, invalidate
+        self._writes: dict[int, _Write] = self._volume.table("files.kept writes", _Write._make)
+        self._files: dict[int, deque[_Progress]] = {}
+        for number, write in self._writes.items():
+            self._files.setdefault(write.ino, deque()).append(_Progress(number))
+        self._last_number = max(self._writes, default=0)
+        self._other_changes: dict[int, int] = {}  # inode -> the position of its last one
+        self.running: dict[int, Signal] = {}
+
+    def before_write(self, ino: int) -> int:
+        """Returns the file's mtime, for `keep`. Raises Stale."""
+        self._drop_committed(ino)
+        return self._volume.opened(ino).mtime
+
+    def keep(self, ino: int, offset: int, data: bytes, mtime_before_ns: int) -> None:
+        """Keeps a write that is about to return."""
+        if self._other_changes.get(ino, 0) <= self._volume.store.ahead.settled:
+            self._last_number = number = self._last_number + 1
+            returned_ns = max(self._volume.now(), mtime_before_ns)
+            self._writes[number] = _Write(ino, offset, bytes(data), mtime_before_ns, returned_ns)
+            kept, run = self._files.setdefault(ino, deque()), self._buffer.runs.get(ino)
+            self._note_accepted(kept, run)
+            kept.append(_Progress(number, run))
+
+    def _note_accepted(self, kept: deque[_Progress], run: object) -> None:
+        """Gives a position to the writes that are not in the file's present run."""
+        for progress in reversed(kept):
+            if progress.position is not None or (run is not None and progress.run is run):
+                return
+            progress.run, progress.position = None, self._volume.store.ahead.position
+
+    def note_other_change(self, ino: int) -> None:
+        """Keeps no write of a file until the commit of a change that cannot be replayed. Earlier writes could
+        undo it, and later ones must not land without it: it may have restricted the mode.
+        """
+        self._other_changes[ino] = self._volume.store.ahead.position
+        self._drop(ino)
+
+    def _drop(self, ino: int) -> None:
+        for progress in self._files.pop(ino, ()):
+            del self._writes[progress.number]
+
+    def drop_committed(self) -> None:
+        """Forgets the writes that are committed. Call it often."""
+        settled = self._volume.store.ahead.settled
+        self._other_changes = {ino: at for ino, at in self._other_changes.items() if at > settled}
+        for ino in list(self._files):
+            self._drop_committed(ino)
+
+    def _drop_committed(self, ino: int) -> None:
+        if (kept := self._files.get(ino)) is None or ino in self.running:
+            return
+        ahead, run = self._volume.store.ahead, self._buffer.runs.get(ino)
+        if run is None and not self._volume.delegations.is_under_way(ino):
+            self._drop(ino)
+            return
+        self._note_accepted(kept, run)
+        while kept and (at := kept[0].position) is not None and at <= ahead.settled:
+            del self._writes[kept.popleft().number]
+
+    def start(self, inodes: Iterable[int]) -> None:
+        """Begins to write the kept writes of these files again."""
+        tasks = self._volume.tasks
+        for ino in inodes:
+            if tasks is not None and self._files.get(ino) and ino not in self.running:
+                self.running[ino] = tasks.event()
+                tasks.spawn(partial(self._run, ino))
+
+    async def _run(self, ino: int) -> None:
+        with suppress(errors.AspenError):  # the loss is reported already
+            await self._buffer.finish(ino)
+            await self._volume.store.barrier()
+            await self._volume.delegations.recall(ino)
+            await self._replay(ino)
+        self._drop(ino)
+        self._invalidate(ino)
+        self.running.pop(ino).set()
+
+    async def _replay(self, ino: int) -> None:
+        kept, writes, volume = self._files.get(ino), self._writes, self._volume
+        if not kept:
+            return
+        first, last = writes[kept[0].number], writes[kept[-1].number]
+        if not first.mtime_before_ns <= volume.opened(ino).mtime <= last.returned_ns:
+            return
+        while kept and self._files.get(ino) is kept:  # a write that was under way may still join them
+            offset, data = writes[kept[0].number].offset, bytearray()
+            while kept and writes[kept[0].number].offset == offset + len(data) < offset + CHUNK_BYTES_MAX:
+                data += writes.pop(kept.popleft().number).data
+            await self._writer.write(ino, offset, bytes(data), volume.fence(ino))
+        await volume.delegations.wait_committed(ino)
