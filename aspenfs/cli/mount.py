@@ -188,8 +188,12 @@ def _mount(arguments: argparse.Namespace) -> int:
 
 
 def _restart(kept: KeptMount, options: MountOptions) -> None:
-    options = kept.at_same_place(options)
-    readiness.print_warnings(kept.restart(options, plan(options)).get("warning", ""))
+    while True:
+        placed = kept.at_same_place(options)
+        try:
+            return readiness.print_warnings(kept.restart(placed, plan(placed)).get("warning", ""))
+        except errors.Conflict:  # another restart came first
+            kept = KeptMount.require(StateDirectory(Path(options.state_dir)))
 
 
 def _rejoin(options: MountOptions) -> bool:

@@ -25,6 +25,7 @@ from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, PLAN_VARIABLE, Mess
 FAILURES_MAX: Final = 3  # daemons in a row that end by themselves before STEADY_S of service
 STEADY_S: Final = 10.0
 RETRY_S: Final = 0.2  # before the second and later attempts
+RESTART_S_MIN: Final = 60.0  # for a restart, whatever pause_max is: a sound handover can take a third of it
 DYING_S: Final = 30.0  # for a killed daemon, whose last sync may still be waiting for the disk
 EXIT_MOUNT: Final = 32  # of mount(8); systemd then starts the unit again
 _STATUS_S: Final = 0.2  # for the exit status of a daemon whose files are closed
@@ -184,7 +185,8 @@ class Keeper:
 
     def _restart(self, plan: Plan) -> Message:
         """Replaces a daemon that serves. If the successor fails, goes back to the present plan."""
-        old, successor, third_s = self._daemon, self._spawn(plan), plan["pause_max_s"] / 3
+        old, successor = self._daemon, self._spawn(plan)
+        third_s = max(plan["pause_max_s"], RESTART_S_MIN) / 3
         self._wait(lambda: successor.is_loaded or successor.is_gone, time.monotonic() + 3 * third_s)
         if successor.format != self._format or successor.is_gone:
             self._kill(successor)

@@ -21,6 +21,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from tests.mount import forking
 from tests.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in, wait_for
+from tests.sizes import long_only
 
 FAULTY = f"{Path(__file__).with_name('crashing')}:{ROOT}"
 # So that the daemon keeps the locks, not the kernel. Nothing connects to it.
@@ -197,6 +198,39 @@ def test_two_restarts_at_once_keep_the_options_of_both(kept: Mount, here: Path) 
         list(pool.map(lambda option: kept.aspen("restart", "-o", option), changes))
     kept.await_successor()
     assert changes <= set(json.loads((kept.state / "mount.json").read_text())["options"])
+
+
+@long_only
+def test_two_reloads_at_once_both_succeed(kept: Mount, here: Path) -> None:
+    reload = sys.executable, "-m", "aspenfs.cli.mount", "--restart", "demo", str(kept.mountpoint), "-o"
+    with ThreadPoolExecutor() as pool:
+        done = list(pool.map(lambda spin: run(kept, *reload, f"{kept.options},spin_us={spin}"), (8, 9)))
+    kept.await_successor()
+    assert [(one.returncode, one.stderr) for one in done] == [(0, "")] * 2
+
+
+@long_only
+def test_a_small_pause_max_does_not_end_a_slow_handover() -> None:
+    with started("pause_max=5") as mount, ThreadPoolExecutor() as pool:
+        os.kill(old := mount.pid, signal.SIGSTOP)
+        restarting = pool.submit(mount.restart)
+        assert wait_for(lambda: "hands over" in (mount.state / "daemon.log").read_text(), 60)
+        assert not wait_for(lambda: not alive(old), 3)
+        os.kill(old, signal.SIGCONT)
+        restarting.result()
+        assert figure(mount, "crashes") == 0
+
+
+@long_only
+def test_a_user_who_has_just_been_locked_out_stays_so_at_a_restart() -> None:
+    with started() as mount:
+        mount.aspen("secrets", "init", "--shares=1", "--threshold=1")
+        mount.aspen("secrets", "write", "sys/auth/userpass", "type=userpass")
+        mount.aspen("secrets", "write", "auth/userpass/users/ann", "password=the right one")
+        for _ in range(5):
+            mount.aspen("secrets", "write", "auth/userpass/login/ann", "password=a wrong one", check=False)
+        mount.restart()
+        assert b"ann" in mount.aspen("secrets", "read", "sys/locked-users", "--json")
 
 
 def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path) -> None:

@@ -45,7 +45,7 @@ class Scene:
         return caller
 
     def restart(self, node: Node) -> None:
-        node.restart("-o", "pause_max=30")  # the keeper kills a daemon that waits for the store
+        node.restart("-o", "pause_max=60")  # the keeper kills a daemon that waits for the store
         assert node.figure("crashes") == 0
 
     def mend(self) -> None:

@@ -1,11 +1,14 @@
 """The bounds of a session's open files and locks. `--long` reaches them on a real member, too."""
 
 from functools import partial
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
 
 from aspenfs import errors, limits
 from aspenfs.features.exports.core.export import ExportPath
+from aspenfs.features.exports.service.calls import ClientCall
 from aspenfs.features.exports.service.session import HANDLES_MAX, LOCKS_MAX, Opened, Session
 from aspenfs.vfs.lock_table import Lock, without_range
 from aspenfs.vfs.tree import OpenFile
@@ -13,6 +16,21 @@ from aspenfs.vfs.tree import OpenFile
 
 def opened(number: int) -> Opened:
     return Opened(ExportPath(b"files", True), number, 0, OpenFile(), fh=number)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_loss_is_reported_again_if_its_answer_may_have_ended_with_the_connection(is_resumed: bool) -> None:
+    session = Session(Mock(), b"key", b"salt", 1)
+    session.user, session.handles[1] = Mock(), opened(1)
+    session.handles[1].target.sync = AsyncMock(side_effect=[errors.Lost(), None, None])
+    call = ClientCall(session, Mock(), Mock(), Mock())
+    with pytest.raises(errors.Lost):
+        trio.run(call.fsync, 1, False)
+    if is_resumed:
+        trio.run(call.reopen, None, 1, 0)
+        with pytest.raises(errors.Lost):
+            trio.run(call.fsync, 1, False)
+    trio.run(call.fsync, 1, False)
 
 
 def test_opens_under_way_count_as_open_files() -> None:

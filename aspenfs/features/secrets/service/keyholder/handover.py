@@ -18,6 +18,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.resources import Succession
 from aspenfs.features.secrets.core.audit.records import OK, AuditRecord
+from aspenfs.features.secrets.core.auth import lockout
 from aspenfs.features.secrets.core.router import SecretsCore
 from aspenfs.features.secrets.core.seal.state import Seal
 from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
@@ -36,6 +37,9 @@ _SEALED: Final = (
 async def hand_over(core: SecretsCore, succession: Succession) -> None:
     """Leaves the root key to the successor if the secrets are open. They stay open in this daemon."""
     if core.seal.is_open:
+        with trio.move_on_after(_MAJORITY_S), suppress(errors.AspenError):
+            for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # a new one is only in memory
+                await lockouts.save()
         writing, reading = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with writing, reading, _attempt(core, "sys/handover"):
             await core.seal.keys.ask("hand_over", Descriptor(writing.fileno()))
