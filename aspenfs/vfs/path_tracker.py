@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
-from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.processes import is_making_name
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Step, Tree
 
@@ -28,6 +28,7 @@ Result = TypeVar("Result")
 NAME_TICKS: Final = 6  # a name is recorded for longer than a walk can wait for a majority
 _INHERITED_TICKS: Final = int(LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S)
 _SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
+_UNKNOWN: Final[Step] = (0, b"", 0)  # stands for all names that a crashed daemon has given
 
 # While a request runs on a remote tree: the cached names through which its call may have come, with the
 # kernel's inode numbers. The member checks them together with the request, which saves a round trip.
@@ -218,7 +219,7 @@ class PathTracker:
         """
         names = {name: (inode, False) for period in self._periods[1::-1] for name, inode in _cached(period)}
         names |= {name: (inode, True) for period in self._periods[2:] for name, inode in _cached(period)}
-        names |= {step[:2]: (step[2], False) for step in self._outdated}
+        names |= {step[:2]: (step[2], False) for step in self._outdated if step != _UNKNOWN}
         numbers = {step: number for step, (number, _) in self._outdated.items()}
         threads = {
             pid: (one.symlinks, one.refused_at, one.renewed, one.absent) for pid, one in self._threads.items()
@@ -227,7 +228,11 @@ class PathTracker:
         self._inodes.table("paths")["calls"] = self._changes, numbers, threads
 
     def take_over(self) -> None:
-        """Tracks the names that the previous daemon has left, and finds those that have changed since."""
+        """Tracks the names that the previous daemon has left, and finds those that have changed since.
+        A crash leaves none, so all names that this daemon has not given count as outdated.
+        """
+        if "names" not in self._inodes.table("paths"):
+            self._outdated[_UNKNOWN] = 0, self._ticks
         names = self._inodes.table("paths").pop("names", {})
         self._changes, numbers, threads = self._inodes.table("paths").pop("calls", (0, {}, {}))
         self._threads = {pid: _Thread(self._ticks, *fields) for pid, fields in threads.items()}
@@ -276,6 +281,8 @@ class PathTracker:
         moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
         while True:
             outdated = await self._outdated_steps(reached, state, inode, moved)
+            if _UNKNOWN in self._outdated and not self._has_whole_paths(tree, reached):
+                outdated.append(_UNKNOWN)
             try:
                 if outdated and not self._is_renewed(state, outdated, names):
                     raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
@@ -389,6 +396,12 @@ class PathTracker:
                     seen.add(parent)
                     queue.append(parent)
         return steps
+
+    def _has_whole_paths(self, tree: Tree, inodes: Sequence[int]) -> bool:
+        """Whether recorded names lead from the tree's root to each of these inodes."""
+        steps = self._steps(inodes)
+        named = {ROOT_INODE, self._inodes.inode_of(tree, tree.root), *(step[2] for step in steps)}
+        return named >= {*inodes, *(step[0] for step in steps)}
 
     async def _exists_elsewhere(self, name: Name) -> bool:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""

@@ -8,10 +8,12 @@ A usual run has the tests of USUAL. With --long every test runs in every layout,
 import os
 import re
 import shutil
+import signal
 import stat
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -309,6 +311,22 @@ def steps():
         cluster.wait_for(lambda: "No such file" in container.look())
     finally:
         container.close()
+
+
+def test_a_name_that_a_crashed_daemon_has_given_is_checked_inside_a_client(cluster: Fleet) -> None:
+    client = cluster.clients[0]
+    there, here = (one.mountpoint / "files/crashed" for one in (cluster[1], client))
+    there.write_text("old")
+    there.with_name("next").write_text("new")
+    with ThreadPoolExecutor(1) as pool, here.open():
+        here.stat()
+        os.kill(client.pid, signal.SIGSTOP)
+        try:
+            there.with_name("next").rename(there)
+            reading = pool.submit(here.read_text)
+        finally:
+            client.crash()
+        assert reading.result() == "new"
 
 
 for _name in [name for name in globals() if name.startswith("test_") and not layouts_of(name)]:
