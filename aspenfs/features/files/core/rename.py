@@ -95,7 +95,7 @@ async def rename(
             )
             removed = None
         else:
-            removed = _move(
+            removed = add_move(
                 names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
             )
             if whiteout:
@@ -124,7 +124,7 @@ async def replace_together(
                 raise errors.AlreadyExists(name)
             target = new_parent, name, *victims.pop(name, (0, 0))
             removed.append(
-                _move(names, change, (parent, name, *names.find(parent, name)), target, now, keep=True)
+                add_move(names, change, (parent, name, *names.find(parent, name)), target, now, keep=True)
             )
         for name, (ino, kind) in victims.items():
             if kind == DIRECTORY:
@@ -161,7 +161,7 @@ def _leave_whiteout(
     change.charge(quota, quota_rows.weight(inode))
 
 
-def _move(
+def add_move(
     names: Namespace,
     change: Transaction,
     source: tuple[int, bytes, int, int],
@@ -170,6 +170,7 @@ def _move(
     *,
     keep: bool = False,
 ) -> UnlinkedInode | None:
+    """Adds a rename to `change`. Each side is a directory, a name, and the inode and kind that it has."""
     (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind) = source, target
     removed = None
     name_key, new_key = dirent_key(parent, name), dirent_key(new_parent, new_name)

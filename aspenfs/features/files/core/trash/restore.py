@@ -3,9 +3,13 @@
 An item returns to the directory that it was removed from, never to another one of the same name, whose
 permissions may be wider. Nothing is overwritten. Each name is one transaction, and so is a database with its
 journals. `removals.py` decides which items form one removal.
+
+A directory that is a unit (`units.py`) is filled under another name. It gets its own in the transaction that
+restores its marker, such as HEAD. Until then the marker is in the trash, so the same command goes on.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
@@ -27,6 +31,7 @@ from aspenfs.features.files.core.layout import (
 )
 from aspenfs.features.files.core.namespace import check_name_length, parent_edits
 from aspenfs.features.files.core.quotas import rows as quota_rows
+from aspenfs.features.files.core.rename import add_move
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.manager import Trash, TrashListing
@@ -34,11 +39,13 @@ from aspenfs.features.files.core.trash.removals import Removals, RestorableItem
 from aspenfs.features.files.core.trash.rows import TrashItem
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import Operation, absent, delete, exists, merge, put
-from aspenfs.limits import VALUE_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.limits import NAME_BYTES_MAX, VALUE_BYTES_MAX, XATTR_VALUE_BYTES_MAX
 
 _ATTRIBUTES_A_STEP: Final = VALUE_BYTES_MAX // XATTR_VALUE_BYTES_MAX
 _NOT_MADE: Final = 0  # no inode has this number
 _OF_ONE_NAME: Final = (errors.AlreadyExists, errors.NotFound, errors.CrossTree, errors.TooManyLinks)
+_INCOMPLETE: Final = b".aspen-incomplete-"  # before the name of a unit that is being filled
+_NEWER_UNIT: Final = "it holds a newer repository or database; move that out of it first"
 
 Report = Callable[[bytes, str], Awaitable[None]]
 _Journals = Sequence[tuple[bytes, TrashItem]]  # of one database, each with the suffix of its name
@@ -66,6 +73,8 @@ class Restoration:
         self._below = Removals(self._volume.yield_to_loop)
         self._beside = Removals(self._volume.yield_to_loop)  # the items of the path and of its journals
         self._paths: dict[int, bytes] = {}  # of the directories that those items were removed from
+        self._chosen: dict[int, dict[bytes, TrashItem]] = {}  # by directory and name
+        self._skipped: list[bytes] = []
         self.restored = 0
         self.left = 0  # items at or below the path that are still in the trash
 
@@ -97,10 +106,11 @@ class Restoration:
                 f"the trash has only journals, lock files and what git or a database has removed from "
                 f"{path_text(path)}; to restore one of them, give its own path"
             )
+        self._chosen = _newest(chosen)
         directories = [(ino, ino, at) for ino, at in existing.items()]
         if not existing and self._top is not None:
             directories = [(self._top.ino, await self._restore_top(self._top, path, to), to or path)]
-        await self._restore_below(directories, chosen)
+        await self._restore_below(directories)
 
     def _has(self, path: bytes) -> bool:
         above, _, name = path.rpartition(b"/")
@@ -117,6 +127,8 @@ class Restoration:
         for path, item in found:
             if (inode := trash_rows.inode_of(self._store, item)) is None:
                 continue
+            if _INCOMPLETE not in top:
+                path = path.removesuffix(item.name).replace(b"/" + _INCOMPLETE, b"/") + item.name
             if units.database_of(path) == top:
                 self._beside.add(RestorableItem.of(item, item.parent, inode))
             if not is_within(path, top):
@@ -135,7 +147,13 @@ class Restoration:
         """Restores the item of the requested path itself and returns its inode number. Without `to`, restores
         its removed ancestor directories first.
         """
-        beside = await self._beside.around(item, [item.parent]) if item.remover.id else []
+        beside = await self._beside.around(item, [item.parent])
+        if not item.remover.id:  # an earlier rollback journal was probably removed by its commit
+            beside = [
+                one
+                for one in beside
+                if one.item.removed_ns >= item.removed_ns or one.item.name != item.name + b"-journal"
+            ]
         journals = self._journals_of(item, _newest(beside).get(item.parent, {}))
         try:
             if to:
@@ -157,16 +175,17 @@ class Restoration:
         self.left -= 1
         return ino
 
-    async def _restore_below(
-        self, directories: list[tuple[int, int, bytes]], chosen: list[RestorableItem]
-    ) -> None:
+    async def _restore_below(self, directories: list[tuple[int, int, bytes]]) -> None:
         """Restores the chosen items into `directories`, recursively. Each directory is given as its inode
         number during the search, its number now, and its path.
         """
-        newest, markers = _newest(chosen), list[tuple[TrashItem, int, bytes, _Journals]]()
+        markers = list[tuple[TrashItem, int, bytes, _Journals]]()
         while directories:
             old, new, above = directories.pop()
-            items = newest.get(old, {})
+            items = self._chosen.get(old, {})
+            if self._was_unit(old) and units.is_unit(partial(self._present, new)):
+                await self._report(above, _NEWER_UNIT)
+                continue
             journals = {name: self._journals_of(item, items) for name, item in items.items()}
             grouped = {one.name for some in journals.values() for _, one in some}
             for name, item in items.items():
@@ -181,8 +200,15 @@ class Restoration:
                     ino = await self._place_or_skip(item, new, path, journals[name])
                     if ino is not None and item.directory_row:
                         directories.append((item.ino, ino, subdirectory_path(above, name)))
-        for marker in reversed(markers):  # last, so that no program takes half a unit for a whole one
+        for marker in sorted(markers, key=lambda one: -one[2].count(b"/")):
             await self._place_or_skip(*marker)
+
+    def _was_unit(self, directory: int) -> bool:
+        """Whether the chosen items of a directory make a unit."""
+        items = self._chosen.get(directory, {})
+        return units.is_unit(
+            lambda name: name in items and not (name in units.MARKERS and items[name].directory_row)
+        )
 
     def _journals_of(self, item: TrashItem, beside: dict[bytes, TrashItem]) -> _Journals:
         """Returns the items that are journals of `item`, and of its time."""
@@ -210,6 +236,7 @@ class Restoration:
         try:
             ino = await self._place(item, parent, item.name, path, journals)
         except _OF_ONE_NAME as error:
+            self._skipped.append(path)
             for suffix in (b"", *dict(journals)):
                 await self._report(path + suffix, str(error))
             return None
@@ -222,7 +249,7 @@ class Restoration:
         """Restores and reports one item with its journals. Returns its inode: _NOT_MADE in a dry run."""
         ino = _NOT_MADE
         if not self._is_dry_run:
-            ino = await self._restore(item, parent, name, journals)
+            ino = await self._restore(item, parent, name, path, journals)
         elif parent != _NOT_MADE:
             self._check_place(item, parent, name, journals)
         for suffix in (b"", *dict(journals)):
@@ -241,7 +268,14 @@ class Restoration:
             if (inode := self._present(parent, name + suffix)) and inode.birth_time > item.removed_ns:
                 raise errors.AlreadyExists(f"{path_text(name + suffix)!r} may be a newer database's journal")
 
-    async def _restore(self, item: TrashItem, parent: int, name: bytes, journals: _Journals) -> int:
+    async def _restore(
+        self, item: TrashItem, parent: int, name: bytes, path: bytes, journals: _Journals
+    ) -> int:
+        above = path.rpartition(b"/")[0]
+        has_room = len(_INCOMPLETE + name) <= NAME_BYTES_MAX and subdirectory_path(above, name) == path
+        if self._was_unit(item.ino) and has_room:
+            self._check_place(item, parent, name, journals)
+            name = _INCOMPLETE + name
         # A kernel refuses a removed directory's number for as long as any process still refers to it.
         ino = await self._volume.new_id() if item.directory_row else item.ino
         members = [(item, name, ino), *((one, name + suffix, one.ino) for suffix, one in journals)]
@@ -253,17 +287,36 @@ class Restoration:
             for member in members:
                 self._add_item(change, parent, *member)
             change.then += attributes[:_ATTRIBUTES_A_STEP]
+            is_marker = name in units.MARKERS and not item.directory_row
+            renamed = self._add_completion(change, parent, above) if is_marker else []
             try:
                 succeeded = await change.apply(self._volume)
             finally:
                 for _, each, number in members:
                     self._invalidate(parent, each, number)
+                for entry in renamed:
+                    self._invalidate(*entry, parent)
             if succeeded:
                 for _, _, number in members:
                     if self._store.get(layout.orphan_key(number)) is None:
                         self._trash.orphans.over(number)
                 await self._add_attributes(ino, attributes[_ATTRIBUTES_A_STEP:])
                 return ino
+
+    def _add_completion(self, change: Transaction, directory: int, path: bytes) -> list[tuple[int, bytes]]:
+        """If the directory is an incomplete unit, adds that it gets its name. Returns the changed entries."""
+        parent, name = self._volume.directory(directory).parent, path.rpartition(b"/")[2]
+        old, new = (parent, _INCOMPLETE + name), (parent, name)
+        row = self._store.get(dirent_key(*old))
+        if row is None or row.value != DIRENT.pack(directory, DIRECTORY):
+            return []
+        rest = f"the rest waits in {path_text(old[1])}"
+        if self._present(*new):
+            raise errors.AlreadyExists(f"the name {path_text(name)!r} is in use; {rest}")
+        if any(is_within(one, path) for one in self._skipped):
+            raise errors.NotFound(f"a part of {path_text(name)} was skipped; {rest}")
+        add_move(self._names, change, (*old, directory, DIRECTORY), (*new, 0, 0), self._volume.now())
+        return [old, new]
 
     def _add_item(self, change: Transaction, parent: int, item: TrashItem, name: bytes, ino: int) -> None:
         row = self._store.get(item.key)

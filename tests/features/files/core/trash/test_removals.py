@@ -200,3 +200,54 @@ async def test_what_git_has_removed_stays_away_and_head_returns_last(a: Admin) -
     await later.remove(b"p/g/refs/packed", *reversed(repository), b"p/notes", b"p/")
     await git.make(b"p/", *repository)
     assert b"q/g/refs/kept" in await _restored(a, to=b"files/q")
+
+
+_GIT = b"p/g/", b"p/g/HEAD", b"p/g/logs/", b"p/g/logs/HEAD", b"p/g/objects/", b"p/g/refs/", b"p/g/packed-refs"
+
+
+@alone_and_in_a_cluster
+async def test_a_git_directory_has_its_name_only_when_it_is_whole(a: Admin) -> None:
+    _, *removers = await _programs(a, *_GIT)
+    whole = a.walk().keys()
+    for rm, path in zip(removers, (b"p", b"p/g"), strict=False):
+        await rm.remove(*reversed(_GIT))
+        for inodes in range(1, len(whole)):
+            await a.limit(b"p", inodes=inodes)
+            await a.usage()
+            with pytest.raises(errors.QuotaExceeded):
+                await a.restore(path)
+            assert b"g" not in await a.names(b"p")
+        await a.limit(b"p", inodes=len(whole))
+        await a.restore(path)
+        assert a.walk().keys() == whole
+
+
+@alone_and_in_a_cluster
+async def test_a_git_directory_with_a_skipped_file_does_not_get_its_name(a: Admin) -> None:
+    _, rm, *_ = await _programs(a, *_GIT)
+    await a.link(b"p/g/packed-refs", b"outside")
+    await rm.remove(*reversed(_GIT))
+    await a.limit(b"p", inodes=100)
+    await a.restore(b"p/g")
+    assert await a.names(b"p") == [b".aspen-incomplete-g"]
+    await a.call("quota.remove", path=b"files/p")
+    await a.restore(b"p/g")
+    assert (await a.names(b"p"), await a.exists(b"p/g/packed-refs")) == ([b"g"], True)
+
+
+@alone_and_in_a_cluster
+async def test_nothing_of_a_removed_repository_returns_into_a_newer_one(a: Admin) -> None:
+    _, rm, git, _ = await _programs(a, *_GIT)
+    await rm.remove(*reversed(_GIT[1:]))
+    await git.make(*_GIT[1:-1])
+    assert await _restored(a, b"p/g") == []
+    assert "newer repository" in a.items[0]["reason"]
+
+
+@alone_and_in_a_cluster
+async def test_a_database_of_an_unknown_remover_returns_with_its_log_but_no_spent_journal(a: Admin) -> None:
+    await _programs(a, b"p/db", b"p/db-wal", b"p/db-journal")
+    for path in (b"p/db-journal", b"p/db-wal", b"p/db"):
+        await trio.sleep(0.01)
+        await a.unlink(path)
+    assert await _restored(a, b"p/db") == [b"p/db", b"p/db-wal"]
