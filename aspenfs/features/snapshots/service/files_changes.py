@@ -8,14 +8,14 @@ leaves no half file, and the next one removes the temporary names.
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
+from functools import partial, reduce
 from typing import Final
 
 import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.directory_paths import path_text
+from aspenfs.features.files.core.directory_paths import DirectoryPaths, is_within, path_text
 from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.quotas.rows import limits_of
 from aspenfs.features.files.core.rename import rename
@@ -186,11 +186,15 @@ class FileChanges:
         await self._filesystem.change_names(self._tree, names, move, self._front)
 
     async def publish_directory(self, stage: int, parent: int, name: bytes, target: Entry) -> None:
-        """Exchanges the directory in a stage with `target`, whose quota it takes over."""
-        tree = self._tree
-        if limits := limits_of(tree.store, target.ino):
-            await tree.quotas.set(self._live.child(stage, STAGED), *limits)
-            await tree.quotas.walk(lambda _: self._report.pause())
+        """Exchanges the directory in a stage with `target`, whose quotas it takes over."""
+        quotas, paths = self._tree.quotas, DirectoryPaths(self._tree.names)
+        for quota in quotas.directories() if target.is_directory else ():
+            path, top = await paths.path(quota), await paths.path(target.ino)
+            if is_within(path, top) and (limits := limits_of(self._tree.store, quota)):
+                copy = reduce(self._live.child, (STAGED + path.removeprefix(top)).split(b"/"), stage)
+                if entry_at(self._live, copy, path).is_directory:
+                    await quotas.set(copy, *limits)
+                    await quotas.walk(lambda _: self._report.pause())
         await self.sync()
         await self._rename(stage, STAGED, parent, name, RENAME_EXCHANGE if target.ino else RENAME_NOREPLACE)
 

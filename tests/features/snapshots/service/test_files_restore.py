@@ -133,6 +133,17 @@ async def test_a_directory_returns_only_if_the_options_allow_all_its_changes_and
 
 
 @alone_and_in_a_cluster
+async def test_the_quotas_within_a_replaced_directory_stay(a):
+    await change(a, UNITS["git"][0] | {b"u/objects/lfs/": b"", b"u/objects/lfs/large": bytes(50)})
+    restore = await take(a)
+    await change(a, UNITS["git"][1] | {b"u/newer/": b""})
+    for path in (b"u/objects/lfs", b"u/refs", b"u/newer"):
+        await a.limit(path, bytes=100)
+    await restore(b"u", "overwrite delete")
+    assert await a.usage() == {b"u/objects/lfs": (50, 2), b"u/refs": (3, 2)}
+
+
+@alone_and_in_a_cluster
 async def test_unchanged_files_of_a_unit_need_no_room(a):
     await change(a, GIT | {b"u/objects/pack": bytes(900)})
     restore = await take(a)
