@@ -228,9 +228,15 @@ def test_a_path_that_may_mean_a_tree_or_a_folder_is_refused(node: Node, tmp_path
         assert aspen(node, "trash", "empty", "./files") == b"deleted 2 items of files/web/files\n"
     with chdir(tmp_path):
         assert "ambiguous" in refused(node, *restore, "files/")
+        assert "ambiguous" in refused(node, "trash", "empty", "files")
+        assert b"files/new" in aspen(node, "snapshot", "diff", "one", "--path", "files")
+        aspen(node, "trash", "list", "files")
     with chdir(node.mountpoint / "files/other"):
         node.sh("rmdir files/other")
         assert "ambiguous" in refused(node, *restore, "files/")
+        assert "ambiguous" in refused(node, "trash", "empty", "files")
+        assert b"files/new" in aspen(node, "snapshot", "diff", "one", "--path", "files")
+        aspen(node, "trash", "list", "files")
         assert ask(node, *restore, "files/web")["path"] == "files/web"
         assert ask(node, *restore, ".")["path"] == "files/other"
     assert node.sh("ls files").split() == ["conf", "new", "other", "web"]

@@ -59,7 +59,10 @@ def _in_cluster(client: ControlClient, method: str, given: str) -> bytes:
             client.follow("trash.list", lambda item: found.add(bool(item)), path=os.fsencode(path))
         return any(found)
 
-    if not _IN_CLUSTER.match(path := path_in_cluster(client, given, _IN_CLUSTER, is_in_trash=is_in_trash)):
+    path = path_in_cluster(
+        client, given, _IN_CLUSTER, is_in_trash=is_in_trash, destroys=method == "trash.empty"
+    )
+    if not _IN_CLUSTER.match(path):
         raise Failure(f"{given!r} is not in files/", advice=PATHS_HELP, name="InvalidArgument")
     return os.fsencode(path)
 
@@ -71,13 +74,14 @@ def path_in_cluster(
     *,
     times: Sequence[str | None] = (None,),
     is_in_trash: Callable[[str], bool] = lambda _: False,
+    destroys: bool = False,
 ) -> str:
     """Translates a path that a user typed to one that begins with its tree, unless `trees` matches it.
     Returns "" for one outside the mount. It need not exist. Its last component is not followed, because a
     symbolic link can be restored too.
 
     `times` are the snapshots in which the command uses the path, and None for the present. Raises Failure if
-    it has two meanings.
+    it has two meanings. If the command `destroys`, a second meaning that is not in this cluster counts too.
     """
     if not given:  # an unset shell variable must not mean the working directory
         return ""
@@ -89,10 +93,11 @@ def path_in_cluster(
         tree = given.split("/")[0]
         folder, local = os.path.join(here, tree), now.local(given)
         if not now.in_cluster(here):  # perhaps another cluster's mount
-            is_near = os.path.lexists(given) and now.in_cluster(os.path.realpath(folder)) != tree
+            behind = now.in_cluster(os.path.realpath(folder))
+            is_near = os.path.lexists(given) and behind != tree and (destroys or bool(behind))
         else:
             is_near = _IN_SNAPSHOT.sub("", now.in_cluster(folder)) != tree and (
-                path == tree != now.in_cluster(here)  # a whole tree is too much for a guess
+                (destroys and path == tree != now.in_cluster(here))  # a whole tree is too much for a guess
                 or any(os.path.lexists(view.shown(folder)) for view in (now, *views))
                 or is_in_trash(now.in_cluster(folder))
             )

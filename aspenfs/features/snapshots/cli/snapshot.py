@@ -76,10 +76,12 @@ def _request(
         return client.follow(f"snapshot.{method}", receive, **params)
 
 
-def _translate(settings: GlobalOptions, given: str, *times: str | None) -> bytes:
+def _translate(settings: GlobalOptions, given: str, *times: str | None, destroys: bool = False) -> bytes:
     """Returns the path in the cluster that `given` means in these snapshots; None is the present."""
     with failures(), settings.client() as client:
-        path = path_in_cluster(client, given, _TREES, times=list(map(_in_this_zone, times)))
+        path = path_in_cluster(
+            client, given, _TREES, times=list(map(_in_this_zone, times)), destroys=destroys
+        )
     if not _TREES.match(path):
         advice = _PATHS_HELP
         if path.startswith(".snapshots/"):
@@ -247,11 +249,12 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
     be interrupted, and run again to finish. Databases and git directories return whole or not at all. Keys
     with a lease are left alone.
     """
+    destroys = deletes or params["overwrite"]
     if params["to"] is None:
-        paths = {"path": _translate(settings, params["path"], params["name"], None)}
+        paths = {"path": _translate(settings, params["path"], params["name"], None, destroys=destroys)}
     else:
         source = _translate(settings, params["path"], params["name"])
-        paths = {"path": source, "to": _translate(settings, params["to"], None)}
+        paths = {"path": source, "to": _translate(settings, params["to"], None, destroys=destroys)}
     if not as_json:  # before the work, while Ctrl-C still helps
         verb = "would restore" if params["dry_run"] else "restoring"
         click.echo(f"{verb} {' to '.join(map(escape_bytes, paths.values()))}")
