@@ -8,6 +8,7 @@ nothing that could be started as a node. `new_cluster.py` makes the changes to t
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,6 +24,7 @@ from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.database import MAP_BYTES, StateDb
 from aspenfs.cluster.transfer.blocks import finish_load
 from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY, RETENTION_KEY, TRASH_PREFIX
+from aspenfs.features.hooks.core import rows as hook_rows
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
@@ -50,6 +52,7 @@ class RestoreResult(NamedTuple):
     lost: tuple[tuple[bytes, str], ...]  # chunks that the backup could not have, and why
     borrowed: tuple[BucketAddress, ...]  # the old cluster's object stores, which a thin backup refers to
     is_pruning_paused: bool = False
+    hooks: tuple[str, ...] = ()  # the names of those that were not paused in the backup
 
 
 def restore(
@@ -64,6 +67,7 @@ def restore(
     destination: RestoreDestination | None = None,
     map_bytes: int = MAP_BYTES,
     segment_bytes: int = WAL_SEGMENT_BYTES,
+    pauses_hooks: bool = False,
 ) -> RestoreResult:
     """Restores the backup in `file` as a new cluster, called `name` or as before. Blocks.
 
@@ -95,7 +99,9 @@ def restore(
         try:
             header, end = read(file, file_name, contents, contents.note)
             node = node._replace(name=name or header.cluster)
-            node, index = _complete(contents, header, end, directory, node, clock, entropy, segment_bytes)
+            node, index, hooks = _complete(
+                contents, header, end, directory, node, clock, entropy, segment_bytes, pauses_hooks
+            )
             with contents.state.read_view() as read_view:
                 borrowed = chunk_placement.borrowed_prefixes(read_view, node.cluster_id)
             is_paused = contents.state.get(PRUNING_PAUSED_KEY) is not None
@@ -112,7 +118,7 @@ def restore(
         raise
     state_swap.carry_out(disk)
     state_swap.finish(disk)
-    return RestoreResult(node, index, header, end, contents.lost, borrowed, is_paused)
+    return RestoreResult(node, index, header, end, contents.lost, borrowed, is_paused, hooks)
 
 
 def _require_empty(directory: Path) -> None:
@@ -170,9 +176,10 @@ def _complete(
     clock: Clock,
     entropy: Entropy,
     segment_bytes: int,
-) -> tuple[NodeIdentity, int]:
-    """Finishes the new cluster's state, log and identity. Returns `node` with its new id, and the
-    last index.
+    pauses_hooks: bool,
+) -> tuple[NodeIdentity, int, tuple[str, ...]]:
+    """Finishes the new cluster's state, log and identity. Returns `node` with its new id, the last index,
+    and the hooks that were running.
     """
     state = contents.state
     finish_load(state, header.index, header.term, None, end.state_digest)
@@ -182,6 +189,9 @@ def _complete(
     entries = new_cluster.OfflineApplier(state, clock, entropy)
     new_cluster.convert_to_new_cluster(entries, node.node_id)
     _pause_pruning(entries)
+    hooks = _running_hooks(entries)
+    for name, hook in hooks.items() if pauses_hooks else ():
+        entries.change([put(hook_rows.key(hook_rows.PROGRESS, name), replace(hook, paused=True).encode())])
     if not header.kept_until_ns:
         chunk_placement.forget_objects(entries)
     if contents.uploads is not None:
@@ -190,7 +200,7 @@ def _complete(
     state.sync()
     new_cluster.write_log(directory, node.cluster_id, header.term, index, segment_bytes)
     new_cluster.write_identity(directory, node)
-    return node, index
+    return node, index, tuple(hooks)
 
 
 def _pause_pruning(entries: new_cluster.OfflineApplier) -> None:
@@ -198,6 +208,14 @@ def _pause_pruning(entries: new_cluster.OfflineApplier) -> None:
     prefixes = schedule.KEY, RETENTION_KEY, TRASH_PREFIX
     if any(entries.engine.range(prefix, prefix_end(prefix), limit=1) for prefix in prefixes):
         entries.change([put(PRUNING_PAUSED_KEY, b"")])
+
+
+def _running_hooks(entries: new_cluster.OfflineApplier) -> dict[str, hook_rows.HookProgress]:
+    return {
+        key.removeprefix(hook_rows.PROGRESS).decode(): hook
+        for key, row in entries.engine.range(hook_rows.PROGRESS, prefix_end(hook_rows.PROGRESS))
+        if not (hook := hook_rows.HookProgress.decode(row.value)).paused
+    }
 
 
 def _new_node(state: StateDb, entropy: Entropy) -> int:

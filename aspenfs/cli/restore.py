@@ -80,6 +80,7 @@ With --list and --json, for each entry: {{"name", "mode", "uid", "gid", "size", 
 )
 @click.option("--name", metavar="NAME", help="What the new cluster is called.  [default: as in the backup]")
 @click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
+@click.option("--pause-hooks", is_flag=True, help="For a spare copy: run no hook until `aspen hook resume`.")
 @identity_option
 @click.option("--path", metavar="PATH", help="Take out only this path of the mount, such as files/reports.")
 @click.option(
@@ -99,14 +100,15 @@ def restore(
     to: str | None,
     lists: bool,
     as_json: bool,
+    pause_hooks: bool = False,
 ) -> None:
     """Make a new cluster of the backup in FILE (- is stdin), or take one path out of it.
 
     The backup may be compressed with zstd and encrypted with age.
     """
-    if (lists or path is not None) and (own_state_dir, name, chunks) != (None, None, None):
+    if (lists or path is not None) and (pause_hooks or (own_state_dir, name, chunks) != (None, None, None)):
         raise click.UsageError(
-            "--path and --list make no cluster: leave out --state-dir, --name and --chunks"
+            "--path and --list make no cluster: leave out --state-dir, --name, --chunks and --pause-hooks"
         )
     if to is not None and (lists or path is None):
         raise click.UsageError("--list writes nothing: leave out --to" if lists else "--to needs --path")
@@ -123,7 +125,7 @@ def restore(
             if own_state_dir:
                 directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
             with ProgressReporter(quiet=as_json) as reporter:
-                made = _restore(source, file, directory, name, chunks, reporter)
+                made = _restore(source, file, directory, name, chunks, reporter, pause_hooks)
     if as_json:
         print_json(
             {
@@ -136,7 +138,7 @@ def restore(
             }
         )
     else:
-        _print_result(made, directory.path, chunks)
+        _print_result(made, directory.path, chunks, pause_hooks)
     if 0 < made.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
     if made.lost:
@@ -150,6 +152,7 @@ def _restore(
     name: str | None,
     chunks: str | None,
     reporter: ProgressReporter,
+    pause_hooks: bool,
 ) -> RestoreResult:
     with ExitStack() as stack:
         destination = None
@@ -172,6 +175,7 @@ def _restore(
                 entropy=SystemEntropy(),
                 progress=progress_callback(reporter),
                 destination=destination,
+                pauses_hooks=pause_hooks,
             )
             making.keep()
             own = [destination.address] if destination is not None else []
@@ -179,7 +183,7 @@ def _restore(
     return made
 
 
-def _print_result(made: RestoreResult, path: Path, chunks: str | None) -> None:
+def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hooks: bool) -> None:
     end, name = made.end, made.node.name
     click.echo(
         f"{path} holds the new cluster {name}: {end.rows:,} rows, {end.blobs:,} chunks, "
@@ -190,6 +194,10 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None) -> None:
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")
     if made.is_pruning_paused:
         click.echo("  it deletes no old snapshots and no expired trash until you run: aspen pruning resume")
+    if (hooks := ", ".join(made.hooks)) and pause_hooks:
+        click.echo(f"  the hooks {hooks} are paused until you run: aspen hook resume NAME")
+    elif hooks:
+        click.echo(f"  once mounted, it runs the hooks {hooks}; restore a spare copy with --pause-hooks")
     if chunks is None:
         bucket_login.print_borrowed(made.borrowed)
     elif made.borrowed:

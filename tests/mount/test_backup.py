@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 import threading
 from pathlib import Path
@@ -91,6 +92,8 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     (files / "former").write_bytes(former := os.urandom(1_200_000))
     own_mount.aspen("snapshot", "create", "monday")
     own_mount.aspen("snapshot", "schedule", "yearly=1")
+    own_mount.aspen("topic", "create", "changes")
+    own_mount.aspen("hook", "put", "tell", "--on", "kv.*", "--prefix", "kv/told", "--topic", "changes")
     (files / "former").unlink()
     wanted = tree(files)
     stop = threading.Event()
@@ -119,8 +122,12 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
 
     other = Mount()
     try:
-        assert b"aspen pruning resume" in other.aspen("restore", str(target), "--name", "demo2")
+        assert b"runs the hooks tell" in other.aspen("restore", str(target))
+        shutil.rmtree(other.state)
+        printed = other.aspen("restore", str(target), "--name", "demo2", "--pause-hooks")
+        assert b"aspen pruning resume" in printed
         other.start(spec="demo2")
+        assert b"paused" in other.aspen("hook", "list")
         restored = tree(other.mountpoint / "files")
         assert {name: what for name, what in restored.items() if "load" not in name} == wanted
         assert other.aspen("kv", "get", "app/db") == b"two"
