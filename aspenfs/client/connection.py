@@ -83,7 +83,7 @@ class _Lost(Exception):
 
 
 class _Unread(_Lost):
-    """The connection ended before the daemon had read the request."""
+    """The connection ended before the daemon had begun the request."""
 
 
 class Cancelled(Exception):
@@ -404,6 +404,10 @@ class ControlClient:
                 if patient and self._watching is None:
                     self._watching, self._watching_since = connection, time.monotonic()
                 yield message["item"]
+            if "unrun" in message:
+                with contextlib.suppress(_Lost):
+                    self._answer(connection, number)  # waits for the daemon's end
+                raise _Unread
             complete = True
             return _result(message)
         finally:
@@ -471,7 +475,7 @@ class ControlClient:
             except OSError as error:
                 raise errors.Unreachable(f"{self.path}: {error.strerror or error}") from None
             with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading
-                features = [protocol.PARTS, *([protocol.NOTICES] if self._on_leader else [])]
+                features = [protocol.PARTS, protocol.UNRUN, *([protocol.NOTICES] if self._on_leader else [])]
                 self._send(connection, protocol.hello(self._id, features))
             self.greeting, self.has_answered = self._receive(connection), True
             if "error" in self.greeting:

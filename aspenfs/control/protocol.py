@@ -16,6 +16,7 @@ A frame is a big-endian u32 length and that many bytes of msgpack: always one ma
     {cancel: id}                     ->                                      (that request ends with an error)
                                      <-      {part, last}   a piece of a long message, with the feature PARTS
                                      <-      {notice}       at any time, with the feature NOTICES
+                                     <-      {id, unrun}    left to the next daemon, with the feature UNRUN
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +30,7 @@ from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX, CONTROL_P
 
 GREETING = "aspen-control"
 VERSION = 1
-PARTS, NOTICES = "parts", "notices"  # features that a client may ask for in its greeting
+PARTS, NOTICES, UNRUN = "parts", "notices", "unrun"  # features that a client may ask for in its greeting
 HEADER_BYTES = 4
 CLIENT_ID_BYTES = 16
 NUMBER_MAX = (1 << 63) - 1  # of revisions, leases and counts

@@ -54,6 +54,11 @@ _WARNING_SECONDS = 60  # between two lines in the log about refusals
 _LEAVING_SECONDS = 1  # clients tend to leave together
 _SO_PEERGROUPS = 59
 _GROUPS_MAX = 65_536  # NGROUPS_MAX
+_DRAIN_SECONDS = 3  # programs wait meanwhile
+# The methods whose repetition would act again, or be refused although its caller lacks the result.
+_DRAINED = frozenset(
+    {"secrets.request", "hook.replay", "leader.transfer", "client.add", "export.create", "hook.ticket.create"}
+)
 
 
 class ControlServer:
@@ -75,7 +80,7 @@ class ControlServer:
                 raise ValueError(f"control methods are taken: {', '.join(sorted(taken))}")
             self.commands.update(some)
         self.release = release
-        self._admission = _Admission()
+        self._admission, self._drain = _Admission(), _Drain()
         self._feeds, self._budget, self._notices = SharedFeeds(), UnreadBudget(), LeaderNotices(has_leader)
         self._slow_one_left = trio.Event()
         # A quarter fits into what the other listeners leave of a low limit on open files.
@@ -127,6 +132,13 @@ class ControlServer:
         async with trio.SocketListener(trio.socket.from_stdlib_socket(listening)) as listener:
             greet = partial(self._greet_user, admit)
             await trio.serve_listeners(partial(self._serve_connection, greet), [listener])
+
+    async def drain(self) -> None:
+        """Before a takeover, finishes the requests that a client cannot repeat, and begins no more."""
+        self._drain.has_begun = True
+        with trio.move_on_after(_DRAIN_SECONDS):
+            for ended in list(self._drain.running):
+                await ended.wait()
 
     async def _give_back(self) -> None:
         """Returns freed memory to the system after slow clients, whose buffers used it, have left."""
@@ -203,13 +215,20 @@ class ControlServer:
         if share is not None:
             commands, budget, feeds = self._users_commands, self._users_budget, self._users_feeds
             frames.claim()  # the greeting stays in memory
-        connection = _Connection(stream, frames, commands, hello, peer, budget, place, share)
+        connection = _Connection(stream, frames, commands, hello, peer, budget, place, share, self._drain)
         try:
             await connection.run(feeds, self._notices)
         finally:
             connection.outbox.close()
             if connection.outbox.was_slow:
                 self._slow_one_left.set()
+
+
+class _Drain:
+    """Has an event for the end of each running request of `_DRAINED`."""
+
+    def __init__(self) -> None:
+        self.has_begun, self.running = False, set[trio.Event]()
 
 
 class _Admission:
@@ -386,8 +405,9 @@ class _Connection:
         budget: UnreadBudget,
         place: _Slot | None,
         share: ConnectionShare | None,
+        drain: _Drain,
     ) -> None:
-        self._share = share
+        self._share, self._drain = share, drain
         self._requests_max = CONTROL_REQUESTS_MAX if share is None else shares.REQUESTS_MAX
         self.client, self.peer, self._features = hello.client, peer, hello.features
         self._budget, self._place = budget, place
@@ -564,12 +584,26 @@ class _Connection:
             pid, uid, gid, groups = self.peer
             room = self.outbox if self._share is None else _UserRoom(self.outbox, self._share)
             call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, room, groups)
+            if request.method in _DRAINED:
+                return await self._run_drained(request.id, command, call), None
             return await command.handler(call), None
         except errors.AspenError as error:
             return None, error
         except Exception:
             log.exception("control: method=%s failed", request.method)
             return None, errors.RemoteFailure(f"the daemon failed at {request.method}; its log has the cause")
+
+    async def _run_drained(self, number: int, command: Command, call: Call) -> Any:
+        if self._drain.has_begun:
+            if protocol.UNRUN in self._features:
+                await self.outbox.send({"id": number, "unrun": True})
+            await trio.sleep_forever()  # the client sends it again when the connection ends
+        self._drain.running.add(ended := trio.Event())
+        try:
+            return await command.handler(call)
+        finally:  # the answer is written before another task runs, unless the client does not read
+            self._drain.running.remove(ended)
+            ended.set()
 
     async def _answer(
         self, request: protocol.ControlRequest, result: Any, error: errors.AspenError | None
