@@ -50,8 +50,9 @@ if TYPE_CHECKING:
 
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
 # The subcommands of other programs, which nobody means as the name of a backup.
-_VERBS = ("check", "create", "delete", "help", "info", "init", "inspect", "list", "ls", "prune", "remove",
-          "restore", "rm", "run", "save", "schedule", "show", "start", "status", "verify")  # fmt: skip
+_VERBS = ("check", "create", "delete", "forget", "help", "info", "init", "inspect", "list", "ls", "prune",
+          "remove", "restore", "rm", "run", "save", "schedule", "show", "snapshots", "start", "status",
+          "verify")  # fmt: skip
 
 BACKUP_FILE = click.Path(readable=False, allow_dash=True)  # which the shell completes
 identity_option = click.option(

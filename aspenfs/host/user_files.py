@@ -23,6 +23,11 @@ def name_of(file: UserFile) -> str:
     return "standard input" if name in ("-", "<stdin>") else name
 
 
+def is_at_file(argument: str) -> bool:
+    """Whether an argument is @FILE for an existing file, which curl, Consul and Vault would read."""
+    return argument.startswith("@") and os.path.exists(argument[1:]) and not os.path.isdir(argument[1:])
+
+
 def read_bytes(file: UserFile, bytes_max: int) -> bytes:
     """Returns a file's exact content. Raises TooLarge or OSError."""
     if file == "-":

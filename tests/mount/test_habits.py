@@ -47,7 +47,12 @@ def test_text_is_read_however_it_was_saved(aspen, encoding):
     "line",
     [
         "backup list",
+        "backup snapshots",
+        "topic publish t @db.json",
         "kv get k -o json",
+        "kv put k @db.json --json",
+        "kv put k @/dev/stdin",
+        "kv cas k --absent @db.json",
         "secrets opener add boot -",
         "secrets put secret/x a=- b=-",
         "secrets put secret/x db.json",
@@ -113,3 +118,11 @@ def test_a_lost_answer_makes_no_second_ticket_version_or_key(aspen):
     with losing_the_answer("result"):
         assert "may or may not" in aspen("secrets write transit/keys/k/rotate", UNREACHABLE)
     assert aspen("secrets read transit/keys/k --field latest_version") == "2\n"
+
+
+def test_a_value_may_begin_with_an_at_sign_and_is_appended_to_a_descriptor(aspen):
+    aspen("kv put when @daily")
+    Path("log").write_text("runs ")
+    with open("log", "a") as log:
+        aspen(f"kv get when -o /dev/fd/{log.fileno()}")
+    assert Path("log").read_text() == "runs @daily"

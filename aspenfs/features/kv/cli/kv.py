@@ -135,13 +135,9 @@ def _warn_of_leftovers(key: bytes) -> None:
         leftover = f"is taken as it is; the file at that path has the key {escape_bytes(below)}"
     else:
         return
-    _warn(f"the key {escape_bytes(key)} {leftover}")
-
-
-def _warn(text: str) -> None:
     context = click.get_current_context(silent=True)
     if context is None or not context.find_root().meta.get("json"):
-        click.echo(f"aspen: {text}", err=True)
+        click.echo(f"aspen: the key {escape_bytes(key)} {leftover}", err=True)
 
 
 def _advice_for_missing(client: ControlClient, key: bytes) -> str:
@@ -163,8 +159,8 @@ def value_bytes(argument: str | None, file: str | None) -> bytes:
     if (argument is None) == (file is None):
         raise click.UsageError("Give the value as VALUE, or - to read it from stdin, or --file FILE.")
     if argument is not None and argument != "-":
-        if argument.startswith("@") and os.path.isfile(argument[1:]):  # Consul's way to name a file
-            _warn(f"the value is the text {argument!r} itself; --file reads a file")
+        if user_files.is_at_file(argument):
+            raise click.UsageError(f"{argument!r} can mean a file or this text: give -, and either on stdin")
         return os.fsencode(argument)
     try:
         return user_files.read_bytes("-" if file is None else file, VALUE_BYTES_MAX)
@@ -216,8 +212,8 @@ def get(
 
     Only on a terminal a line end is added, where the value has none.
     """
-    is_printed = user_files.output_descriptor(output) == 1
-    if output in ("json", "yaml") or (as_json and not is_printed):
+    descriptor = user_files.output_descriptor(output)
+    if output in ("json", "yaml") or (as_json and descriptor != 1):
         raise click.UsageError("--output names a file for the bare value, such as ./json; --json prints JSON")
     name = key_bytes(key, key_base64)
     with failures(), settings.client() as client:
@@ -232,8 +228,8 @@ def get(
         value = record.value or b""
         if as_json:
             print_json(record_json(record))
-        elif not is_printed:
-            with open(output, "wb") as target:
+        elif descriptor != 1:
+            with open(output if descriptor is None else os.dup(descriptor), "wb") as target:
                 target.write(value)
         else:
             print_bytes([value])

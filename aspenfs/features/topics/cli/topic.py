@@ -189,6 +189,8 @@ def publish(
     _exclusive({"MESSAGE": texts, "--file": file is not None, "--null": null, "--text": is_text})
     _exclusive({"--key": key, "--key-separator": separator})
     _needs("--producer", producer, {"--sequence": sequence is not None})
+    if text := next(filter(user_files.is_at_file, texts), None):
+        raise click.UsageError(f"{text!r} can mean a file or this text: use --file, or pipe the text in")
     if not all("=" in pair for pair in pairs):
         raise click.UsageError("--header takes NAME=VALUE")
     headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
