@@ -29,6 +29,8 @@ DEBIAN_DEV=(
     "openssh-client command -v ssh-keygen"
     "procps         command -v pgrep"
     "etcd-client    command -v etcdctl"
+    "nodejs         command -v node"
+    "vim            command -v vim"
     "darcs          command -v darcs"
     "chromium       command -v chromium"
     "chromium-driver command -v chromedriver"

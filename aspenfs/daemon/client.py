@@ -24,7 +24,8 @@ from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.takeover import Takeover
-from aspenfs.daemon.tasks import pause, stop_at_signals
+from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
+from aspenfs.daemon.value_host import value_host
 from aspenfs.features.exports.core.export import SNAPSHOTS, TREES, Export
 from aspenfs.features.exports.service.link import WAIT_S, MemberLink
 from aspenfs.features.exports.tree.remote import RemoteExport
@@ -72,6 +73,7 @@ class Client:
         coherence = Coherence(
             self._link, options.consistency, self._notifier, pause, has_network=True, table=table
         )
+        self._stop, self._tasks = trio.Event(), BackgroundTasks()
         self._filesystem = filesystem = FileSystem(
             (),
             time.time_ns(),
@@ -79,9 +81,11 @@ class Client:
             trio.lowlevel.checkpoint,
             page_bytes=mmap.PAGESIZE,
             ledger=self._ledger,
+            value_host=value_host(self._tasks, options.mountpoint, self._stop, None, sees_locks=True),
         )
         self._notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
-        self._stop = trio.Event()
+        assert filesystem.values is not None
+        self._value_failures = filesystem.values.failures
         self._is_kept = takeover is not None and takeover.is_successor
         self._is_unmounting = self._is_unmounted = False
         self._calls_at_tick = self._calls_at_trim = 0
@@ -98,8 +102,9 @@ class Client:
         options, takeover, filesystem, link = self._options, self._takeover, self._filesystem, self._link
         remote = self._remote = self._add_trees(await self._first_export())
         async with trio.open_nursery() as nursery:
+            await nursery.start(self._tasks.run)
             if takeover is not None and takeover.is_successor:
-                filesystem.take_over(takeover.generation, is_behind=False)
+                filesystem.take_over(takeover.generation, is_behind=False, private=takeover.take_files())
             nursery.start_soon(link.run, remote, lambda: bool(remote.files.by_number))
             if options.subtree != "/":
                 await filesystem.inodes.use_subtree(os.fsencode(options.subtree))
@@ -134,7 +139,7 @@ class Client:
             await self._finish(hands_over=stays)
             nursery.cancel_scope.cancel()
         if takeover is not None and stays:
-            filesystem.hand_over()
+            takeover.leave_files(filesystem.hand_over())
             takeover.handed_over()
 
     async def _first_export(self) -> Export:
@@ -202,6 +207,7 @@ class Client:
     async def _sync(self, call: Call) -> int:
         await self._filesystem.sync()
         self._remote.files.raise_any_loss()
+        self._value_failures.raise_unreported()
         return 0
 
     # --- ending ---
@@ -279,6 +285,7 @@ class Client:
             )
         elif link.login.failure:
             warnings.append(self._login_failed())
+        warnings += self._value_failures.warnings()
         lost_files, lost_locks, lost_at_s = self._losses()
         if time.time() - lost_at_s < _LOSS_WARNING_S:
             cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"

@@ -45,6 +45,7 @@ from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.trees import Trees
 from aspenfs.daemon.users_socket import UsersSocket, mount_view
+from aspenfs.daemon.value_host import value_host
 from aspenfs.features import records
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
@@ -160,6 +161,7 @@ class Node:
             store, options.consistency, notifier, pause, has_network=cluster.has_network, table=table
         )
         self.overrides = AttributeOverrides(**options.overrides)
+        self.stop = trio.Event()
         self.filesystem = filesystem = FileSystem(
             (),
             clock.time_ns(),
@@ -168,6 +170,9 @@ class Node:
             owners_shown=self.overrides.shows_owners,
             page_bytes=mmap.PAGESIZE,
             ledger=ledger,
+            value_host=value_host(
+                self.tasks, options.mountpoint, self.stop, store, sees_locks=cluster.has_network
+            ),
         )
         notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
         self.expiry = CacheExpiry(filesystem, notifier)
@@ -223,6 +228,9 @@ class Node:
         status.figures.extend((trees.figures, chunks.objects.figures, self.front.figures))
         status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
         status.warnings.append(lambda: cluster.roles.describe().warnings)
+        assert filesystem.values is not None
+        self._value_failures = filesystem.values.failures
+        status.warnings.append(self._value_failures.warnings)
         status.series.append(trees.series)
         if takeover is not None:
             status.figures.append(takeover.figures)
@@ -230,7 +238,6 @@ class Node:
         store.replaced.extend((filesystem.replaced, volume.delegations.state_replaced))
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
         store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
-        self.stop = trio.Event()
         self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
         self._is_unmounting = self._is_unmounted = False
         self._announcing = trio.CancelScope()
@@ -263,7 +270,9 @@ class Node:
                 self.store.observe(self.filesystem.observe, self.filesystem.keyspaces)
                 self.losses.begin()
                 if takeover is not None and takeover.is_successor:
-                    self.filesystem.take_over(takeover.generation, is_behind=is_behind)
+                    self.filesystem.take_over(
+                        takeover.generation, is_behind=is_behind, private=takeover.take_files()
+                    )
                 await self.trees.begin()
                 if not opens_early:
                     await serve_control()
@@ -329,7 +338,7 @@ class Node:
             finally:
                 self.chunk_store.close()
         if takeover is not None and stays:
-            self.filesystem.hand_over()
+            takeover.leave_files(self.filesystem.hand_over())
             takeover.handed_over()
 
     # --- takeover ---
@@ -494,6 +503,7 @@ class Node:
             self.losses.raise_unreported()
             raise
         self.losses.raise_unreported()
+        self._value_failures.raise_unreported()
         await self.store.ahead.wait()
         return await self.store.committed()
 

@@ -4,16 +4,18 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+import msgpack
 import trio
 
 from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
 from aspenfs.daemon.readiness import ReadinessReport
 from aspenfs.fuse import slots, tap
 from aspenfs.fuse.session import Keeping
+from aspenfs.host import linux
 from aspenfs.host.display import utc
 from aspenfs.host.paths import StateDirectory
 from aspenfs.vfs.ledger import FORMAT
@@ -99,6 +101,25 @@ class Takeover:
 
     def take(self, name: str) -> int | None:
         return self._inherited.pop(name, None)
+
+    # --- open files that the ledger must not have (`OpenFile.describe_privately`) ---
+
+    def leave_files(self, described: Mapping[int, Any]) -> None:
+        """Leaves them in memory that the keeper frees as soon as a successor is ready."""
+        with open(linux.memfd_create("aspenfs-drafts"), "wb") as file:
+            file.write(msgpack.packb((self.generation, described), unicode_errors="surrogateescape"))
+            file.flush()
+            self.leave("drafts", file.fileno())
+
+    def take_files(self) -> Mapping[int, Any]:
+        if (descriptor := self.take("drafts")) is None:
+            return {}
+        with open(descriptor, "rb") as file:
+            file.seek(0)
+            generation, described = msgpack.unpackb(
+                file.read(), use_list=False, strict_map_key=False, unicode_errors="surrogateescape"
+            )
+        return described if generation == self.generation - 1 else {}  # else a daemon has served since
 
     # --- messages ---
 

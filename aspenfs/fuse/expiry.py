@@ -9,13 +9,12 @@ pyfuse3 has no call for this; the message is written to /dev/fuse.
 """
 
 import os
-import re
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aspenfs.fuse import mounts, tap
+from aspenfs.fuse import handshake, mounts, tap
 
 SINCE: Final = (6, 2)  # Linux; earlier ones take the flag for padding and invalidate
 INVAL_ENTRY: Final = 3  # linux/fuse.h, enum fuse_notify_code
@@ -27,8 +26,7 @@ HEAD: Final = struct.Struct("=QII")
 
 def is_supported() -> bool:
     """Whether this kernel can expire a name."""
-    release = re.match(r"(\d+)\.(\d+)", os.uname().release)
-    return release is not None and (int(release[1]), int(release[2])) >= SINCE
+    return handshake.kernel_release() >= SINCE
 
 
 @contextmanager

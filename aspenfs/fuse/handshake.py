@@ -4,6 +4,8 @@ The kernel offers capabilities as bits, and the reply names those that are used.
 tap sets and clears bits in it. A capability that this kernel does not offer is left out.
 """
 
+import os
+import re
 import struct
 from typing import Final
 
@@ -22,6 +24,13 @@ ASYNC_DIO: Final = 1 << 15
 PARALLEL_DIROPS: Final = 1 << 18  # lookups and listings of one directory are sent beside each other
 CACHE_SYMLINKS: Final = 1 << 23
 DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # files past the page cache can be mapped shared
+DIRECT_IO_MMAP_SINCE: Final = (6, 6)
+
+
+def kernel_release() -> tuple[int, int]:
+    """Returns the first two numbers of this kernel's release."""
+    release = re.match(r"(\d+)\.(\d+)", os.uname().release)
+    return (0, 0) if release is None else (int(release[1]), int(release[2]))
 
 
 class Handshake:

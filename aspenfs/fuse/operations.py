@@ -26,6 +26,8 @@ from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.permissions import in_group
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, NumberedCaller, OpenFile, SetAttr
+from aspenfs.vfs.values.handle import ValueHandle
+from aspenfs.vfs.values.writer import WriterHandle
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +40,8 @@ FUSEError = pyfuse3.FUSEError
 READ_IN: Final = struct.Struct("=QQIIQI")
 WRITE_IN: Final = struct.Struct("=QQIIQI")
 FLUSH_IN: Final = struct.Struct("=QIIQ")  # handle, -, -, owner of locks
+GETATTR_IN: Final = struct.Struct("=8xQ")  # handle, or 0
+READ_LOCKOWNER: Final = 2  # it is for a process's own buffer, and not for the kernel's pages
 WRITE_CACHE, WRITE_KILL_SUIDGID = 1, 4  # a mapping's page; past the pages, by a writer without CAP_FSETID
 OPEN_FLAGS_AT: Final = 8
 CREATE_FLAGS_AT: Final = 128 + OPEN_FLAGS_AT  # behind the entry (fuse_entry_out)
@@ -165,11 +169,12 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def getattr(self, inode: int, ctx: Any = None) -> pyfuse3.EntryAttributes:
+        (fh,) = tap.arguments(GETATTR_IN)
         if inode in self.fs.coherence.spared:
             with self.fs.coherence.counting_getattr(inode):
-                tree, attr = await self.fs.getattr(inode, ctx)
+                tree, attr = await self.fs.getattr(inode, ctx, fh)
         else:
-            tree, attr = await self.fs.getattr(inode, ctx)
+            tree, attr = await self.fs.getattr(inode, ctx, fh)
         return self.attributes(inode, tree, attr)
 
     @errors_to_errno
@@ -185,7 +190,7 @@ class Operations(pyfuse3.Operations):
         )
         if fh is not None and fields.update_size:
             self.fs.file(fh).check_locks()
-        tree, after = await self.fs.setattr(inode, wanted, _numbered(ctx), by_path=fh is None)
+        tree, after = await self.fs.setattr(inode, wanted, _numbered(ctx), by_path=fh is None, fh=fh)
         await self._done(inode)
         return self.attributes(inode, tree, after)
 
@@ -318,9 +323,14 @@ class Operations(pyfuse3.Operations):
     async def read(self, fh: int, off: int, size: int) -> bytes:
         file = self.fs.file(fh)
         if not file.endless:
+            read = file.read
+            if isinstance(file, ValueHandle):
+                file.request = tap.unique()
+                if not tap.arguments(READ_IN)[3] & READ_LOCKOWNER:
+                    read = file.read_pages
             if self.fs.inodes.doubtful:
                 await self.fs.confirm(self.fs.handles[fh].inode)
-            return await file.read(off, size)
+            return await read(off, size)
         waits = not tap.arguments(READ_IN)[5] & os.O_NONBLOCK
         data = await self.endless.read(tap.unique(), file, off, size, waits=waits)
         if data is None:
@@ -344,6 +354,8 @@ class Operations(pyfuse3.Operations):
         if not mapped:
             file.appends = bool(open_flags & os.O_APPEND)  # fcntl(2) may have changed it
             syncs = syncs or (file.direct_io and bool(open_flags & os.O_DSYNC))  # else the kernel sends FSYNC
+        if isinstance(file, WriterHandle):
+            file.writing_thread = tap.header().pid
         if unprivileged:
             file.note_writer(functools.partial(in_group, tap.header()))
         try:
@@ -371,9 +383,16 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def flush(self, fh: int) -> None:
-        unlocked = self.fs.closed(fh, tap.arguments(FLUSH_IN)[3])
-        file, header = self.fs.file(fh), tap.header()
-        await self._sync(header.unique, file, file.flush(header.pid))
+        file, header, owner = self.fs.file(fh), tap.header(), tap.arguments(FLUSH_IN)[3]
+        if isinstance(file, ValueHandle):
+            try:
+                await file.close(header.pid, owner)
+                await self._done(header.inode)
+            finally:
+                unlocked = self.fs.closed(fh, owner)
+        else:
+            unlocked = self.fs.closed(fh, owner)
+            await self._sync(header.unique, file, file.flush(header.pid))
         if unlocked is not None:
             await unlocked.wait()
 
@@ -438,14 +457,16 @@ class Operations(pyfuse3.Operations):
                 given = True
                 if not reply(token, name, attributes(child, tree, attr), at + 1):
                     return True
-        position = start_id
+        position, owner = start_id, fs.inodes.locate(inode)[0]
         while listed := await fs.directories.names(inode, position, size // DIRENTPLUS_BYTES_MIN + 1):
             found = await fs.directories.lookup_all(inode, [name for name, _ in listed])
             for (name, position), entry in zip(listed, found, strict=True):
-                if entry is None:
+                if entry is None or (owner.has_keys and fs.is_hidden(owner, entry[2].ino)):
                     fs.directories.note_skipped(inode)
                     continue
                 child, tree, attr = entry
+                if owner.has_values:
+                    tree, attr = fs.for_kernel(owner, child, tree, attr)
                 if not reply(token, name, attributes(child, tree, attr), position):
                     return True
                 given = True

@@ -250,7 +250,7 @@ static int can_block(int code, const struct iovec *parts, int count)
 {
     if (code == FUSE_NOTIFY_INVAL_INODE && count > 1) /* a negative offset: only the attributes */
         return ((const struct fuse_notify_inval_inode_out *)parts[1].iov_base)->off >= 0;
-    return code == FUSE_NOTIFY_INVAL_ENTRY || code == FUSE_NOTIFY_DELETE;
+    return code == FUSE_NOTIFY_INVAL_ENTRY || code == FUSE_NOTIFY_DELETE || code == FUSE_NOTIFY_STORE;
 }
 
 /* Drops the attributes and pages of these inodes. Returns how many of them the kernel knew. */

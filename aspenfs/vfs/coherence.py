@@ -173,6 +173,9 @@ class Coherence:
         # Inodes invalidated in this period and the last: a reply that was under way may bring old attributes
         # back into the kernel, so they are dropped once more when the file is opened.
         self._invalidated: tuple[set[int], set[int]] = (set(), set())
+        # Files whose invalidation waits for `end_deferral`, each with whether one is due. The kernel caches
+        # none of their attributes meanwhile.
+        self.deferred: dict[int, bool] = {}
         self.spared: dict[int, int] = {}  # see `spare`; with the ticks that are left
         self._getattr_counts = Counter[int]()  # of the requests under way for those
         # Files with a READ of the previous daemon, which may wait for an object store. They stay spared,
@@ -336,10 +339,17 @@ class Coherence:
         """Invalidates the attributes, and with `data` the pages, of an inode that was changed by another node
         or outside the mount.
         """
+        if inode in self.deferred:
+            self.deferred[inode] = True
+            return
         self._invalidated[0].add(inode)
         if data:
             self.spared.pop(inode, None)
         self.kernel.invalidate_inode(inode, data)
+
+    def end_deferral(self, inode: int) -> None:
+        if self.deferred.pop(inode, False):
+            self.inode_changed(inode, True)
 
     def entry_changed(self, parent: int, name: bytes, child_known: bool | None) -> None:
         """Invalidates a name that was changed by another node or outside the mount, and its directory.
@@ -389,7 +399,7 @@ class Coherence:
         reply that was in flight may have brought the old ones back.
         """
         for inodes in self._invalidated:
-            if inode in inodes:
+            if inode in inodes and inode not in self.deferred:
                 inodes.discard(inode)
                 self.kernel.drop_attributes(inode)
 

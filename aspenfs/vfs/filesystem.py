@@ -2,15 +2,15 @@
 
 This module has the barrier that each request waits for, the table of open handles, and the cache timeouts of
 each reply. Inode numbers and lookup counts are in `inodes.py`, listings in `directories.py`, caching rules in
-`coherence.py`, and the detection of outdated paths in `path_tracker.py`.
+`coherence.py`, the detection of outdated paths in `path_tracker.py`, and whole values in `values/`.
 """
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.kv.types import Event
@@ -37,6 +37,11 @@ from aspenfs.vfs.tree import (
     Usage,
     must_append_whole,
 )
+from aspenfs.vfs.values.files import ValueFile
+from aspenfs.vfs.values.handle import ValueHandle
+from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.whole_values import WholeValues
+from aspenfs.vfs.values.writer import WriterHandle
 
 # Errors that may come from a state that lags behind the leader; see `retry_refusal`.
 REFUSALS: Final = (
@@ -91,17 +96,20 @@ class FileSystem:
         owners_shown: bool = True,
         page_bytes: int = PAGE_BYTES,
         ledger: Ledger | None = None,
+        value_host: ValueHost | None = None,
     ) -> None:
         """Each of `makers` is passed on to `add_tree` at once. `coherence` defaults to that of a single node
         without a kernel. `yield_to_loop` is awaited between the steps of long work, so that other tasks can
         run. `owners_shown` means that the mount reports owners and modes as the trees do. `page_bytes` is the
-        kernel's page size. `ledger` records the mount for the daemon's successor.
+        kernel's page size. `ledger` records the mount for the daemon's successor. Without `value_host`,
+        callers get the trees' own open files for keys and secrets.
         """
         self.coherence = coherence or Coherence()
         self.inodes = MountInodes(now_ns, self.coherence, owners_shown=owners_shown, ledger=ledger)
         self.fronts = self.inodes.fronts
         self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
+        self.values = None if value_host is None else WholeValues(self.inodes, value_host)
         self.handles: dict[int, Handle] = {}
         self.next_handle, self._ledger = 1, ledger
         self.concerned: dict[bytes, list[Tree]] = {}  # by keyspace of the store
@@ -149,6 +157,8 @@ class FileSystem:
                 attr = await self._lookup_remote((parent, name), partial(tree.lookup_by, ino, name, caller))
             else:
                 attr = await tree.lookup_by(ino, name, caller)
+                if self.is_hidden(tree, attr.ino):
+                    raise errors.NotFound(name)
         except errors.NotFound:
             if name == SNAPSHOTS_NAME and parent == ROOT_INODE and tree is not self.inodes.root_tree:
                 with suppress(errors.NotFound):
@@ -170,7 +180,21 @@ class FileSystem:
         if self.paths.covers(tree) and self.inodes.locate(parent)[0] is tree:
             thread = caller.pid if caller else None
             timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
-        return inode, timeouts, attr
+        return inode, *self.for_kernel(tree, inode, timeouts, attr, caller.pid if caller else 0)
+
+    def is_hidden(self, tree: Tree, ino: int) -> bool:
+        """Whether an inode is a new key that a client of this member has not stored yet."""
+        if self.values is None or not (tree.has_keys and tree.is_provisional(ino)):
+            return False
+        return self.inodes.inode_of(tree, ino) not in self.values.views
+
+    def for_kernel(
+        self, tree: Tree, inode: int, timeouts: CacheTimeouts, attr: Attr, walker: int = 0
+    ) -> tuple[CacheTimeouts, Attr]:
+        """Adapts a reply to the open files of a whole value; see `WholeValues.for_kernel`."""
+        if self.values is not None and (tree.has_values or inode in self.values.views):
+            return self.values.for_kernel(inode, timeouts, attr, walker)
+        return timeouts, attr
 
     async def _lookup_remote(self, name: Name, lookup: Callable[[], Awaitable[Attr]]) -> Attr:
         """Looks a name up at a member. That checks the path only if the name is absent."""
@@ -255,7 +279,10 @@ class FileSystem:
         retrying = partial(retry_refusal, self.coherence, operation)
         return self.paths.call(caller, retrying, inode=inode, names=names, moves=moves)
 
-    async def getattr(self, inode: int, caller: Caller | None = None) -> tuple[CacheTimeouts, Attr]:
+    async def getattr(
+        self, inode: int, caller: Caller | None = None, fh: int = 0
+    ) -> tuple[CacheTimeouts, Attr]:
+        """`fh` is given if the kernel itself needs the size of that open file."""
         tree, ino = self.inodes.locate(inode)
         if self.inodes.doubtful:
             await self.confirm(inode)
@@ -265,7 +292,11 @@ class FileSystem:
         if tree.shows_store and self.forbids_attr_caching(attr.mode):
             await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)
-        return self.inodes.timeouts(tree, ino), attr
+        timeouts = self.inodes.timeouts(tree, ino)
+        if caller and self.values is not None and (tree.has_values or inode in self.values.views):
+            file = self.handles[fh].target if fh in self.handles else None
+            return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
+        return timeouts, attr
 
     def forbids_attr_caching(self, mode: int) -> bool:
         """Whether the attributes of an inode with this mode must not be cached. That applies to directories
@@ -276,19 +307,24 @@ class FileSystem:
         return coherence.opendir_omitted and not coherence.may_cache_listings() and stat.S_ISDIR(mode)
 
     async def setattr(
-        self, inode: int, wanted: SetAttr, caller: Caller, *, by_path: bool = False
+        self, inode: int, wanted: SetAttr, caller: Caller, *, by_path: bool = False, fh: int | None = None
     ) -> tuple[CacheTimeouts, Attr]:
-        """Changes attributes and returns the new ones. `by_path` means that the request has no file handle;
+        """Changes attributes and returns the new ones. `by_path` means that the request has no handle `fh`;
         only for a size change does that prove that the system call took a path.
         """
         tree, ino = self.inodes.locate(inode)
         change = partial(tree.setattr, ino, wanted, caller)
+        if self.values is not None and inode in self.values.views:
+            file, size = None if fh is None else self.file(fh), wanted.size
+            if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
+                return UNCACHED, (await tree.getattr_by(ino, caller))._replace(size=size)
+            await self.values.before_setattr(inode, wanted, caller.pid)
         try:
             if by_path and wanted.size is not None:
                 attr = await self._changing(caller, change, inode=inode)
             else:
                 attr = await retry_refusal(self.coherence, change)
-            return self.inodes.timeouts(tree, ino), attr
+            return self.for_kernel(tree, inode, self.inodes.timeouts(tree, ino), attr)
         except errors.AspenError:
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
@@ -362,6 +398,10 @@ class FileSystem:
         new_tree, new_ino = self.inodes.locate(new_parent)
         if tree is not new_tree:
             raise errors.CrossTree("a rename cannot cross trees")
+        if self.values is not None and self.values.has_unstored(tree):
+            with suppress(errors.NotFound):  # the rename reports it
+                found = await tree.lookup_by(ino, name, caller)
+                await self.values.before_rename(self.inodes.inode_of(tree, found.ino))
         source, target = (parent, name), (new_parent, new_name)
         moved, replaced = self.paths.entry_of(source), self.paths.entry_of(target)
         source_cached, target_cached = self.paths.is_cached(source), self.paths.is_cached(target)
@@ -430,10 +470,26 @@ class FileSystem:
                 await self.coherence.invalidate_spared([inode])
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)
+        if self.values is not None and (flags & os.O_TRUNC or self.values.storing_late):
+            flags = await self.values.before_open(tree, flags)
         target = await tree.open(ino, flags, caller)
         if tree.is_remote and self.coherence.kernel.is_pending(inode):  # they have come ahead of the reply
             await self.coherence.wait_invalidated(inode)
+        if isinstance(target, ValueFile):
+            return await self._opened_value(tree, inode, target, flags, caller)
         return self._opened(tree, inode, target, flags)
+
+    async def _opened_value(
+        self, tree: Tree, inode: int, target: ValueFile, flags: int, caller: Caller
+    ) -> tuple[int, OpenFile, bool]:
+        if self.values is None:
+            return self._opened(tree, inode, target, flags)
+        self._number(target)
+        self.coherence.drop_old_attributes(inode)
+        handle = await self.values.open(inode, target, flags, caller)
+        if flags & os.O_TRUNC and not handle.writes:
+            self._announce_inode(inode, True)
+        return self._keep_handle(tree, inode, handle), handle, False
 
     def _opened(self, tree: Tree, inode: int, target: OpenFile, flags: int) -> tuple[int, OpenFile, bool]:
         if self.coherence.bypasses_page_cache(tree):
@@ -449,8 +505,15 @@ class FileSystem:
 
     def add_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
         """Returns a new handle for an open file, which the daemon's successor inherits. `release` ends it."""
-        fh = target.handle = self.next_handle
-        self.next_handle = fh + 1
+        self._number(target)
+        return self._keep_handle(tree, inode, target)
+
+    def _number(self, target: OpenFile) -> None:
+        target.handle = self.next_handle
+        self.next_handle += 1
+
+    def _keep_handle(self, tree: Tree, inode: int, target: OpenFile) -> int:
+        fh = target.handle
         self.handles[fh] = Handle(tree, inode, target)
         self.inodes.opened(inode)
         if self._ledger is not None:
@@ -461,9 +524,14 @@ class FileSystem:
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool, int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
+        if self.values is not None:
+            flags = await self.values.before_open(tree, flags)
         create = partial(tree.create, ino, name, mode, flags, caller)
         attr, target = await self._changing(caller, create, (parent, name))
         inode, timeouts, attr = self._made(tree, ino, name, attr)
+        if isinstance(target, ValueFile):
+            opened = await self._opened_value(tree, inode, target, flags, caller)
+            return *opened, inode, *self.for_kernel(tree, inode, timeouts, attr)
         return *self._opened(tree, inode, target, flags), inode, timeouts, attr
 
     async def make_unnamed(
@@ -510,9 +578,12 @@ class FileSystem:
             self.announce_write(target)
 
     async def release(self, fh: int) -> None:
-        handle = self.handles.pop(fh, None)
+        handle = self.handles.get(fh)
         if handle is None:
             return
+        if self.values is not None and isinstance(handle.target, ValueHandle):
+            await self.values.release(handle.target)
+        del self.handles[fh]
         if self._ledger is not None:
             self._ledger.released(fh)
         self.inodes.released(handle.inode)
@@ -526,13 +597,23 @@ class FileSystem:
     async def lock(self, inode: int, wanted: Lock, *, waits: bool) -> None:
         """Takes a lock through the open file `wanted.handle`; see `Tree.lock`."""
         tree, ino = self.inodes.locate(inode)
+        if value := self._value(wanted.handle):
+            await value.before_lock()
         await retry_refusal(self.coherence, partial(tree.lock, ino, wanted, waits=waits))
         if wanted.handle in self.handles:
+            if value and wanted.is_exclusive:
+                value.locked(0 if wanted.is_flock else wanted.owner)
             self.handles[wanted.handle].target.lock_granted()
 
     async def unlock(self, inode: int, owner: Lock) -> None:
         tree, ino = self.inodes.locate(inode)
+        if value := self._value(owner.handle):
+            await value.before_unlock()
         await tree.unlock(ino, owner)
+
+    def _value(self, fh: int) -> ValueHandle | None:
+        handle = self.handles.get(fh)
+        return handle.target if handle is not None and isinstance(handle.target, ValueHandle) else None
 
     def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
         """Tries to take a lock without suspending; see `Tree.lock_now`."""
@@ -580,14 +661,19 @@ class FileSystem:
         return await tree.statfs_at(ino, self.inodes.root[0])
 
     async def sync(self) -> None:
+        if self.values is not None:
+            await self.values.sync()
         for tree in self.inodes.trees:
             await tree.sync()
 
     # --- takeover ---
 
-    def take_over(self, generation: int, *, is_behind: bool) -> None:
+    def take_over(
+        self, generation: int, *, is_behind: bool, private: Mapping[int, Any] | None = None
+    ) -> None:
         """Restores the inodes and open files of the ledger, as the mount's daemon number `generation`.
-        `is_behind` means that the state may be older than what the previous daemon has shown.
+        `is_behind` means that the state may be older than what the previous daemon has shown. `private` is
+        the result of its `hand_over`.
         """
         records = self.inodes.handle_records
         self.next_handle = generation << HANDLE_BITS | 1
@@ -598,13 +684,17 @@ class FileSystem:
         for fh, (inode, direct_io, description) in list(records.items()):
             tree, ino = self.inodes.locate(inode)
             target: OpenFile = LostFile()
-            if description is not None:
+            if (described := (private or {}).get(fh, description)) is not None:
                 with suppress(errors.AspenError):
-                    target = tree.reopen(ino, description)
+                    target = tree.reopen(ino, described)
             target.handle, target.direct_io = fh, direct_io
+            if self.values is not None:
+                target = self.values.reopen(inode, target)
             self.handles[fh] = Handle(tree, inode, target)
             if isinstance(target, LostFile):
                 records[fh] = inode, direct_io, None
+        if self.values is not None:
+            self.values.drop_unused_records()
         if is_behind:
             self.inodes.doubtful.update(one.inode for one in self.handles.values() if one.tree.shows_store)
         self.paths.take_over()
@@ -616,12 +706,18 @@ class FileSystem:
         self._spare_open()
         self.coherence.invalidate_inherited(self.inodes.known)
 
-    def hand_over(self) -> None:
-        """Records what is not recorded at each change. Call it when the store changes no more."""
+    def hand_over(self) -> dict[int, Any]:
+        """Records what is not recorded at each change. Call it when the store changes no more. Returns
+        the private descriptions of open files, by handle.
+        """
         for fh, handle in self.handles.items():
             self.inodes.handle_records[fh] = handle.inode, handle.target.direct_io, handle.target.describe()
         self.directories.hand_over()
         self.paths.hand_over()
+        if self.values is not None:
+            self.values.hand_over()
+        described = ((fh, handle.target.describe_privately()) for fh, handle in self.handles.items())
+        return {fh: description for fh, description in described if description is not None}
 
     # --- changes through one front, which the others must see (`fronts.py`) ---
 

@@ -81,6 +81,9 @@ class _TreeMount(Mount):
     def knows(self, ino: int) -> bool:
         return self.base | ino in self._inodes.known or self._inodes.is_held(self.base | ino)
 
+    def is_open(self, ino: int) -> bool:
+        return self.base | ino in self._inodes.open_counts
+
     def _invalidate_fronts(self, invalidation: Invalidation) -> None:
         if self._fronts.holders:
             self._fronts.invalidate(self._inodes.locate(self.base)[0], invalidation)

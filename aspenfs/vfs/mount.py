@@ -29,6 +29,10 @@ class Mount:
         """Whether the kernel has looked the inode up and not forgotten it."""
         return False
 
+    def is_open(self, ino: int) -> bool:
+        """Whether the kernel or a client has the file open."""
+        return False
+
     def invalidate_data(self, ino: int) -> None:
         """Drops the kernel's pages and attributes of a file. Call it when a write had another result than the
         kernel assumes."""

@@ -175,6 +175,12 @@ class OpenFile:
         """
         return None
 
+    def describe_privately(self) -> Any:
+        """Returns a description that the ledger must not have, because a secret is in it. At a handover it
+        takes the place of `describe`, unless it is None.
+        """
+        return None
+
     async def prepare_read(self) -> bool:
         """Fetches the available data of a streaming (`endless`) file, which may put a message in flight.
         Returns whether `read` has bytes now. Used for poll(2) and O_NONBLOCK.
@@ -273,6 +279,8 @@ class Tree:
     # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
     is_remote = False
     writable = False
+    has_values = False  # most of its files are whole values (`values/`), so the mount tracks their sizes
+    has_keys = False  # they are `KeyFile`s, and it understands O_DRAFT
     # A number means the same inode to the daemon's successor: it is stored or fixed, or `adopt` restores it.
     # Otherwise the successor answers ESTALE for all the tree's old numbers.
     keeps_numbers = False
@@ -316,6 +324,10 @@ class Tree:
         """Whether a name leads to this inode now. Called after the tree has made the entry, when other nodes
         may have changed it already."""
         return True
+
+    def is_provisional(self, ino: int) -> bool:
+        """Whether a file is not in the store yet. Only a mount that has it open may show its name."""
+        return False
 
     # --- for trees whose answer depends on the user; `caller` is None if no process asks ---
 

@@ -410,9 +410,11 @@ def test_each_call_checks_the_type_of_its_inode_and_the_mode_of_its_handle(
 
         reader, writer, neither = (client.open(file, flags) for flags in (0, os.O_WRONLY, os.O_ACCMODE))
         calls = [("read", handle, 0, 1) for handle in (writer, neither, 999)]
+        calls += [("load", handle) for handle in (writer, neither, 999)]
         calls += [("copy", handle, 0, writer, 9, 1) for handle in (writer, neither, 999)]
         for handle in (reader, neither, 999):
             calls += [(name, handle, 0, b"x", False) for name in ("write", "write_behind")]
+            calls += [("replace", handle, b"x", None), ("check_write", handle)]
             calls += [("allocate", handle, 0, 0, 99), ("copy", reader, 0, handle, 9, 1)]
         calls += [
             ("flush", 999),
@@ -968,6 +970,7 @@ class Fuzzer:
                 ("write", handle, offset, data, flag),
                 ("write_behind", handle, offset, data, flag),
                 ("allocate", handle, pick([0, 1, 3, 16, 17, 2]), offset, size),
+                pick([("load", handle), ("check_write", handle), ("replace", handle, b"x", pick([None, 1]))]),
                 ("seek", handle, offset, pick([0, os.SEEK_DATA, os.SEEK_HOLE])),
                 ("copy", handle, offset, bits(2), pick(self.SIZES), size),
                 pick([("flush", handle), ("fsync", handle, flag), ("release", handle), ("sync",)]),

@@ -86,7 +86,7 @@ def test_a_reader_keeps_the_version_that_it_opened(here: Path) -> None:
     assert path.read_text() == "new new"
 
 
-def test_who_changes_a_version_that_is_not_the_newest_any_more_is_told(here: Path) -> None:
+def test_who_changes_a_version_that_is_not_the_newest_any_more_is_told(mount: Mount, here: Path) -> None:
     path = here / "secret/race"
     path.write_text("a")
     slow = os.open(path, os.O_RDWR)
@@ -94,6 +94,7 @@ def test_who_changes_a_version_that_is_not_the_newest_any_more_is_told(here: Pat
     path.write_text("other")
     with pytest.raises(BlockingIOError):
         os.close(slow)
+    assert "may not be stored" in mount.new_log()
     assert path.read_text() == "other"
 
 
@@ -248,6 +249,7 @@ def test_a_request_that_is_dropped_in_is_signed(mount: Mount, here: Path) -> Non
     assert not sh(here, request).returncode
     assert "a.example.net" in sh(here, "openssl x509 -noout -subject -in pki/roles/any/csr/a.pem").stdout
     assert sh(here, "echo nonsense > pki/roles/any/csr/b.csr; cat pki/roles/any/csr/b.pem").returncode
+    assert "may not be stored" in mount.new_log()
 
 
 def test_no_page_of_a_secret_stays_in_the_kernels_cache(here: Path) -> None:

@@ -72,14 +72,14 @@ def hold_keys(node, here, stack, opened):
     ]
     assert (here / "new/empty/made").is_dir()
     assert node.aspen("kv", "get", f"{here.name}/mapped").strip() == b"MApped"
-    assert [error(os.pread, unlinked, 9, 0), error(os.write, unlinked, b"x")] == ["EIO", "EIO"]
+    assert (os.write(unlinked, b"x"), os.pread(unlinked, 1, 0), os.fstat(unlinked).st_nlink) == (1, b"x", 0)
     for name, lock in locks.items():
         assert is_locked(here / name, lock)
         lock(holders[name], fcntl.LOCK_UN)
         assert not is_locked(here / name, lock)
 
 
-def hold_status(cluster, stack, opened):
+def hold_status(cluster, stack, opened, takeover):
     """Likewise for the documents, streams and hooks of cluster/."""
     status = opened(cluster / "status.json", os.O_RDONLY)
     document = os.pread(status, 1 << 20, 0)
@@ -103,8 +103,13 @@ def hold_status(cluster, stack, opened):
     yield
     assert [follower.result(30) for follower in followers] == ["EIO", "EIO"]
     assert os.pread(status, 1 << 20, 9) == document[9:]
-    assert [error(os.write, edit, b"\n"), error(os.close, edit), error(os.read, draft, 9)] == ["EIO"] * 3
-    assert (os.read(hook, 999), (cluster / "hooks/h.toml").read_bytes()) == (HOOK, HOOK)
+    lost, text = ("EIO", HOOK) if takeover == "crash" else ("", HOOK + b"# half\n")
+    assert [error(os.write, edit, b"\n"), error(os.close, edit), error(os.read, draft, 9)] == [
+        lost,
+        lost,
+        "EIO",
+    ]
+    assert (os.read(hook, 999), (cluster / "hooks/h.toml").read_bytes()) == (HOOK, text)
     assert os.stat("h.toml", dir_fd=hooks).st_ino == number
     assert error(os.open, f"/proc/self/fd/{draft}", os.O_WRONLY | os.O_TRUNC) == "ESTALE"
 
@@ -141,7 +146,7 @@ def test_what_programs_hold_stays(node, takeover, tmp_path):
 
         steps = [
             run_hook(node, takeover, tmp_path),
-            hold_status(node.mountpoint / "cluster", stack, opened),
+            hold_status(node.mountpoint / "cluster", stack, opened, takeover),
             hold_keys(node, node.mountpoint / "kv" / takeover, stack, opened),
         ]
         for step in steps:

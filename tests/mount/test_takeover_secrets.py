@@ -96,8 +96,9 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         stack.callback(os.close, empty)
         assert os.read(reader, 32) == value
         secret.write_bytes(value)
-        lost = [os.open(secret, os.O_WRONLY | os.O_TRUNC), os.open(secrets / "transit/k/encrypt", os.O_RDWR)]
-        for descriptor in lost:
+        kept, lost = (os.open(secret, os.O_WRONLY | os.O_TRUNC) for _ in range(2))
+        request = os.open(secrets / "transit/k/encrypt", os.O_RDWR)
+        for descriptor in (kept, lost, request):
             os.write(descriptor, value[:-1] + b"-" + value)
         held, number = descriptors_of(keeper), secret.stat().st_ino
         assert kept_by(mount, keeper, needles) == clean
@@ -109,9 +110,10 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         assert (secret.read_bytes(), bound.read_bytes(), secret.stat().st_ino) == (value, value, number)
         assert os.pread(reader, 1 << 20, 32) == value * 299
         assert os.listdir(empty) == []
-        for descriptor in lost:
-            assert errno_of(os.write, descriptor, b"more") == errno_of(os.close, descriptor) == errno.EIO
-        assert "has not stored yet is lost" in mount.new_log()
+        assert errno_of(os.write, request, b"more") == errno_of(os.close, request) == errno.EIO
+        os.close(kept)
+        assert secret.read_bytes() == value[:-1] + b"-" + value
+        secret.write_bytes(value)
         assert kept_by(mount, keeper, needles) == clean
         assert len(descriptors_of(keeper)) == len(held)  # the socket with the key is closed
         assert key not in memory_of(mount.pid)
@@ -120,7 +122,10 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
 
         mount.crash()
         assert "run `aspen secrets unseal`" in mount.new_log()
-        assert b"run `aspen secrets unseal`" in mount.aspen("status")
+        status = b" ".join(mount.aspen("status").split())
+        assert b"run `aspen secrets unseal`" in status
+        assert b"failed after its last write" in status
+        assert errno_of(os.write, lost, b"more") == errno_of(os.close, lost) == errno.EIO
         for call in (secret.read_bytes, bound.read_bytes, secret.parent.stat, lambda: os.pread(reader, 1, 0)):
             assert errno_of(call) == errno.ENOKEY
         assert os.readlink(f"/proc/{shell.pid}/cwd") == str(secret.parent)  # not "(deleted)"

@@ -32,6 +32,7 @@ TESTS = [  # few, because a mount takes five seconds there
     "tests/mount/posix/test_mapped.py",
     "tests/mount/posix/test_rename.py",
     "tests/mount/test_kv_mount.py",
+    "tests/mount/test_whole_values.py",
     "tests/mount/test_ending.py",
     "tests/mount/test_takeover*.py",
 ]

@@ -17,18 +17,22 @@ if TYPE_CHECKING:
 
 def _make(resources: Resources) -> KVTree:
     from aspenfs.features.files.tree.tree import FilesTree
+    from aspenfs.features.kv.service.locked_keys import inode_numbers
     from aspenfs.features.kv.tree.tree import KVTree
 
-    return KVTree(
+    locks = resources.part(FilesTree).locks
+    tree = KVTree(
         resources.store,
         resources.clock,
         resources.uid,
         resources.gid,
         resources.usage,
         resources.mount,
-        resources.part(FilesTree).locks,
+        locks,
         resources.users,
     )
+    locks.numberers.append(partial(inode_numbers, tree.space))
+    return tree
 
 
 def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:

@@ -158,7 +158,6 @@ def open_files(caller: Caller) -> Caller:
 def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     is_unsynced = column == DEATH or (column, tree) == (OWN_CRASH, "files")
     loss, has_session = "EIO" if is_unsynced else "ok", column not in ENDS_SESSION
-    unlinked = "EIO EIO" if (column, tree) == (RESTART, "kv") else "old ok"  # as on a member
     found = {
         name: caller(f"get({name})", f"put({name})", f"fsync({name})") for name in ("clean", "moved", "taken")
     }
@@ -179,7 +178,7 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
         "synced": f"{loss} {loss} {loss} ok",
         "closed": f"{loss} {loss}",
         "reopened": f"{loss} ok",
-        "unlinked": unlinked if has_session else "ESTALE ESTALE",
+        "unlinked": "old ok" if has_session else "ESTALE ESTALE",
         **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_session else "EIO EIO EIO"),
     }, tree
     expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written"), "new")

@@ -162,8 +162,10 @@ def test_a_key_is_locked_as_a_file_is(cluster: Cluster) -> None:
     with running(first, "hold", "flock", "kv/f") as holder:
         assert says(holder) == "locked"
         assert not is_free(second, "kv/f")
-        if not isinstance(first, FleetClient):  # a client has no cluster/
-            assert first.sh("find kv -inum $(awk 'NR == 2 { print $1 }' cluster/locks)") == "kv/f\n"
+        members = [host for host in cluster if not isinstance(host, FleetClient)]  # they have cluster/
+        for member in members:
+            assert member.sh("find kv -inum $(awk 'NR == 2 { print $1 }' cluster/locks)") == "kv/f\n"
+        assert len({member.sh("stat -c %i kv/f") for member in members}) <= 1
     cluster.wait_for(lambda: is_free(second, "kv/f"))
 
 

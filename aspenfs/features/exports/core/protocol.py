@@ -97,7 +97,9 @@ class LoginAnswer(NamedTuple):
 
 
 class Attached(NamedTuple):
-    """A member's answer. `handles` are those that it still has of this client."""
+    """A member's answer. `handles` are those that it still has of this client. `has_values` means
+    that it knows O_DRAFT and the calls for whole values, which release 0.3.0 does not.
+    """
 
     member: str
     client: str
@@ -105,6 +107,7 @@ class Attached(NamedTuple):
     handles: tuple[int, ...]
     addresses: tuple[str, ...]
     authorities: tuple[bytes, ...]
+    has_values: bool = False
 
 
 class Goodbye(NamedTuple):
@@ -209,6 +212,9 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "read": _fields(_HANDLE, _U63, _integer(0, DATA_BYTES_MAX + 1)),
     "write": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
     "write_behind": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
+    "load": _fields(_HANDLE),
+    "check_write": _fields(_HANDLE),
+    "replace": _fields(_HANDLE, _bytes(DATA_BYTES_MAX), _optional(_I64)),
     "allocate": _fields(_HANDLE, _U32, _U63, _U63),
     "seek": _fields(_HANDLE, _U63, _U32),
     "copy": _fields(_HANDLE, _U63, _HANDLE, _U63, _U63),
@@ -264,8 +270,10 @@ def weight(name: str, arguments: Any, frame_bytes: int) -> int:
     """Returns what a call counts against CALL_BYTES_MAX."""
     if name == "copy":  # it takes a step in each turn of the loop
         return CALL_BYTES_MAX // COPIES_MAX
-    if name in ("write", "write_behind"):
+    if name in ("write", "write_behind", "replace"):
         return frame_bytes
+    if name == "load":
+        return DATA_BYTES_MAX
     return _DECODED_FACTOR * frame_bytes + (int(arguments[2]) if name == "read" else 0)
 
 

@@ -38,12 +38,13 @@ from aspenfs.vfs.tree import (
     Usage,
     must_append_whole,
 )
+from aspenfs.vfs.values.files import O_DRAFT, DraftFile, KeyFile, Value
 
 T = TypeVar("T")
 WireLock = tuple[int, bool, bool, int, int, int]
 OpenResult = tuple[bool, bool, bool, bytes | None]  # direct I/O, keeps pages, needs FLUSH, the whole content
 
-_OPEN_FLAGS: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_SYNC
+_OPEN_FLAGS: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_SYNC | O_DRAFT
 _ALLOCATE_MODES: Final = frozenset(
     (
         0,
@@ -262,12 +263,20 @@ class ClientCall:
         try:
             directory = await self._directory(parent, SEARCH)
             changes = parent.changes
-            self._give(parent, await tree.lookup_by(parent.ino, name, self._user))
+            attr = await tree.lookup_by(parent.ino, name, self._user)
+            if self._is_hidden(parent, attr):
+                raise errors.NotFound(name)
+            self._give(parent, attr)
             self.entries.append((parent, changes, directory))
         except errors.NotFound:
             if self._call.path:
                 await self._check_path(parent)
             raise
+
+    def _is_hidden(self, directory: Known, attr: Attr) -> bool:
+        """Whether an entry is a new key that another mount has not stored yet."""
+        number = directory.path.tree << protocol.TREE_SHIFT | attr.ino
+        return directory.scope.tree.is_provisional(attr.ino) and number not in self._session.open_counts
 
     async def lookup_all(self, reference: Reference, names: Sequence[bytes]) -> list[bool]:
         """Returns whether each name exists; the entries are those of the ones that do."""
@@ -279,6 +288,7 @@ class ClientCall:
         tree = directory.scope.tree
         await self._coherence.before_entries(tree, directory.ino, names)
         found = await tree.lookup_all(directory.ino, names)
+        found = [None if attr is None or self._is_hidden(directory, attr) else attr for attr in found]
         for attr in filter(None, found):
             self._give(directory, attr)
         return [attr is not None for attr in found]
@@ -476,6 +486,7 @@ class ClientCall:
         flags &= _OPEN_FLAGS & ~os.O_EXCL
         known = await self._find(reference, changes=bool(access_of(flags) & WRITE))
         await self._check_path(known)
+        await self._check_store(known.path.tree, flags)
         target = await self._open(known, handle, flags)
         changes, content = known.changes, None
         with suppress(errors.AspenError):  # the file is open, and a read reports the error
@@ -486,6 +497,11 @@ class ClientCall:
                 content = content if len(content) <= protocol.CONTENT_BYTES_MAX else None
             self.entries.append((known, changes, attr))
         return target.direct_io, target.keep_cache, target.needs_flush, content
+
+    async def _check_store(self, tree: int, flags: int = os.O_TRUNC) -> None:
+        """Raises NoQuorum or NoSpace before a draft is begun or written, since shells ignore close(2)."""
+        if tree in (KV, SECRETS) and flags & os.O_TRUNC and self._filesystem.values is not None:
+            await self._filesystem.values.shared.check_store()
 
     async def _open(self, known: Known, handle: int, flags: int, *, is_again: bool = False) -> OpenFile:
         tree = known.scope.tree
@@ -500,7 +516,7 @@ class ClientCall:
             try:
                 target = await tree.open(known.ino, flags, self._user)
             finally:
-                if flags & os.O_TRUNC:
+                if flags & os.O_TRUNC and not (flags & O_DRAFT and tree.has_keys):
                     self._announce(known.path.tree, known.ino, data=True)
         await self._add(known, handle, flags, target, is_changed=bool(flags & os.O_TRUNC))
         return target
@@ -538,6 +554,7 @@ class ClientCall:
         check_mode(mode)
         flags &= _OPEN_FLAGS
         parent, tree, _ = await self._changing(reference)
+        await self._check_store(parent.path.tree, flags)
         with self._session.opening():
             if name is None:
                 make = partial(tree.make_unnamed, parent.ino, mode, flags, self._user)
@@ -591,6 +608,13 @@ class ClientCall:
         opened = self._writable(handle, offset + len(data))
         if not data:
             return 0
+        if isinstance(opened.target, DraftFile):
+            try:
+                await self._check_store(SECRETS)
+                await opened.target.check_write()
+            except errors.AspenError as error:
+                opened.target.buffer.refuse(error)
+                raise
         opened.target.appends = appends
         return await self._change_data(opened, opened.target.write(offset, data, False, True))
 
@@ -607,6 +631,18 @@ class ClientCall:
         except errors.AspenError as error:
             opened.failure = error
             raise
+
+    async def load(self, handle: int) -> Value:
+        return await _key(self._readable(handle)).load()
+
+    async def check_write(self, handle: int) -> None:
+        await self._check_store(self._writable(handle, 0).path.tree)
+
+    async def replace(self, handle: int, content: bytes, unless_since_ns: int | None) -> None:
+        opened = self._writable(handle, 0)
+        await self._change_data(opened, _key(opened).replace(content, unless_since_ns))
+        if (known := self._cache.known.get(opened.number)) is not None:
+            await self._give_again(known)
 
     async def allocate(self, handle: int, mode: int, offset: int, length: int) -> None:
         opened = self._writable(handle, offset + length)
@@ -634,6 +670,8 @@ class ClientCall:
 
     async def flush(self, handle: int) -> None:
         opened = self._file(handle)
+        if isinstance(opened.target, DraftFile) and opened.target.draft_size:  # from a client of 0.3.0
+            await opened.target.commit()
         await opened.target.flush(0)
         await self._commit()
         if opened.fh and (known := self._cache.known.get(opened.number)) is not None:
@@ -721,6 +759,12 @@ class ClientCall:
 
     async def detach(self) -> None:
         await self._session.close(self._session.take_all())
+
+
+def _key(opened: Opened) -> KeyFile:
+    if not isinstance(opened.target, KeyFile):
+        raise errors.BadHandle("not an open key")
+    return opened.target
 
 
 def _check_regular(attr: Attr) -> None:

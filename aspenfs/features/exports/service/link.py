@@ -141,6 +141,10 @@ class MemberLink:
         return self._connection is not None and not self._connection.cause
 
     @property
+    def has_values(self) -> bool:
+        return self.attached is None or self.attached.has_values
+
+    @property
     def is_responsive(self) -> bool:
         connection = self._connection
         return (

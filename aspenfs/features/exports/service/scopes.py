@@ -15,7 +15,8 @@ from aspenfs import errors
 from aspenfs.features.exports.core.export import Export, ExportPath
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
+from aspenfs.features.kv.tree import provisional
+from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.secrets.tree.tree import SecretsTree, UserPath
 from aspenfs.features.snapshots.tree.tree import STEM, TOP, SnapshotsTree, Window
@@ -115,7 +116,8 @@ class FilesScope:
 
 
 class KvScope:
-    """A directory of kv/ is described by its prefix, a file by its key and the creation of that key.
+    """A directory of kv/ is described by its prefix, a file by its key and the creation of that key. A
+    provisional file is described by its plan and its owner, so that another member can create the key.
 
     It is also a `Front` that holds the directories above the exported ones, since the tree finds the
     invalidations of a key by a walk from its root.
@@ -172,11 +174,18 @@ class KvScope:
         if isinstance(inode, FileInode) and inode.key is not None and inodes.files.get(inode.key) is inode:
             target = b"" if inode.target is None else b"l" + inode.target
             return b"f" + inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
+        if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
+            plan, attributes = inode.plan, inode.orphan.attributes.items()
+            numbers = {name: value for name, value in attributes if isinstance(value, int)}
+            return b"p" + bytes(msgpack.packb((plan[1:], numbers)))  # its place gives the key
         return b""
 
     def resolve(self, description: bytes) -> int:
         if description.startswith(b"d"):
             return self._space.directory_inode(description[1:]).ino
+        if description.startswith(b"p"):
+            fields, attributes = msgpack.unpackb(description[1:])
+            return provisional.plan_again(self._space, Plan(b"", *fields), attributes).ino
         key = description[17:]
         if (record := self._space.store.get(key)) is not None:
             is_new = key not in self._space.inodes.files

@@ -151,7 +151,9 @@ class ClientServer:
         with suppress(OSError):  # the client has gone already
             addresses.tune(stream.socket, unsent_bytes=_UNSENT_BYTES, silence_ms=PEER_IDLE_MS)
         own = self.resources.node_names().get(self.resources.store.node_id, "")
-        attached = Attached(own, grant.client, grant.stored.export, tuple(session.handles), *self.contact())
+        attached = Attached(
+            own, grant.client, grant.stored.export, tuple(session.handles), *self.contact(), has_values=True
+        )
         channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
         self._tasks.start_soon(self._renew, key, grant)
         log.info("clients: client=%s export=%s address=%s connected", grant.client, attach.export, host)

@@ -20,8 +20,8 @@ from aspenfs.features.exports.service.permissions import ExportUser
 from aspenfs.features.exports.service.registry import Grant
 from aspenfs.features.exports.service.scopes import FilesScope, KvScope, Scope, SecretsScope, SnapshotsScope
 from aspenfs.features.secrets.core.router import CallerCredentials
-from aspenfs.features.secrets.tree.kv import SecretWriter
 from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.secrets.tree.writers import SecretWriter
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.seams import Clock
 from aspenfs.vfs.coherence import Coherence

@@ -63,6 +63,9 @@ class RemoteFiles:
     def add(self, file: "RemoteFile") -> None:
         self.by_number[file.number] = file
         self.by_inode.setdefault(file.inode, []).append(file)
+        self.count_content(file)
+
+    def count_content(self, file: "RemoteFile") -> None:
         if file.content is not None and file.inode.table.tree != SECRETS:
             self.with_content[file] = None
             if len(self.with_content) > _CONTENTS_MAX:
@@ -528,7 +531,7 @@ class RemoteFile(OpenFile):
         await self.call(name, *arguments, done=done)
 
     async def flush(self, thread: int = 0) -> None:
-        # A secret is stored when the process that opened it closes it.
+        # A secret that release 0.3.0 has opened is stored when its opener closes it.
         is_secret = self.inode.table.tree == SECRETS
         if (
             (self.needs_flush and same_process(thread, self._opener))

@@ -13,12 +13,13 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.exports.core.export import SECRETS, TREES, ExportPath
+from aspenfs.features.exports.core.export import KV, SECRETS, TREES, ExportPath
 from aspenfs.features.exports.core.protocol import ENTRIES_MAX, XATTR_PREFIX
 from aspenfs.features.exports.tree.files import RemoteFile
 from aspenfs.features.exports.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
 from aspenfs.features.exports.tree.link import RemoteCall
 from aspenfs.features.exports.tree.remote import LISTED_NAMES_MAX, RemoteExport
+from aspenfs.features.exports.tree.values import RemoteKey, RemoteSecret
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT
@@ -27,11 +28,13 @@ from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.values.files import O_DRAFT
 
 _LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
 _SECRET_ATTR_S: Final = 0.05  # as on a member: no notice tells of a secret's change
 _TIME_MAX: Final = (1 << 63) - 1
 _NAMESPACES: Final = (XATTR_PREFIX, b"trusted.", b"security.", b"system.")  # of xattr(7)
+_VALUES: Final[Mapping[int, type[RemoteFile]]] = {KV: RemoteKey, SECRETS: RemoteSecret}
 
 
 class RemoteTree(Tree):
@@ -45,6 +48,8 @@ class RemoteTree(Tree):
         self.name, self.checks_paths, self.read_gate = TREES[index], index != SECRETS, self
         self._remote, self._link, self._files, self._mount = remote, remote.link, remote.files, mount
         self._inodes = RemoteInodes(index, mount)
+        self.has_values, self.has_keys = index in _VALUES, index == KV
+        self._file_type = _VALUES.get(index, RemoteFile)
         self._stem = Attr(ROOT, stat.S_IFDIR | 0o555, 2, 0, 0, 0, 0, 0, now_ns, now_ns, now_ns)
         self._is_strict = remote.filesystem.coherence.mode == STRICT
         remote.add(self, self._inodes)
@@ -336,24 +341,27 @@ class RemoteTree(Tree):
         check = partial(self._files.check_forfeited, inode) if flags & os.O_TRUNC else None
         if check is not None:
             check()
-        arguments = inode, self._files.new_number(), flags, not inode.has_pages and not self._is_strict
+        wants_content = self.has_keys or not (inode.has_pages or self._is_strict)
+        arguments = inode, self._files.new_number(), flags, wants_content
 
         def done(call: RemoteCall) -> None:
             if flags & os.O_TRUNC:
                 self._remote.changing(call, inode)
                 self._files.data_changed(inode)
             if call.error is None:
-                opened.append(self._opened(call, inode, arguments[1], flags, caller))
-                if flags & os.O_TRUNC and flags & os.O_ACCMODE:
+                opened.append(self._opened(call, inode, arguments[1], flags))
+                if flags & os.O_TRUNC and flags & os.O_ACCMODE and not flags & O_DRAFT:
                     opened[0].opened_changed(call.order)
 
         await self._remote.call_by_path("open", *arguments, check=check, done=done)
         return opened[0]
 
-    def _opened(
-        self, call: RemoteCall, inode: RemoteInode, number: int, flags: int, caller: Caller
-    ) -> RemoteFile:
-        file = RemoteFile(self._files, inode, number, flags, caller.pid)
+    def _opened(self, call: RemoteCall, inode: RemoteInode, number: int, flags: int) -> RemoteFile:
+        file = self._file_type(self._files, inode, number, flags)
+        if isinstance(file, RemoteKey) and flags & O_DRAFT:
+            file.checked_at_s = self._link.now_s()
+        elif isinstance(file, RemoteSecret) and call.entries and not flags & os.O_TRUNC:
+            file.size = call.entries[0][1].size
         file.direct_io, file.keep_cache, file.needs_flush, content = call.result
         if call.order >= inode.changed_by or not self.checks_paths:
             file.content = content
@@ -379,8 +387,8 @@ class RemoteTree(Tree):
             if call.error is None:
                 inode = call.entries[0][0]
                 self._files.data_changed(inode)
-                opened.append(self._opened(call, inode, number, flags, caller))
-                if flags & os.O_ACCMODE and not (flags & os.O_EXCL and self.checks_paths):
+                opened.append(self._opened(call, inode, number, flags))
+                if flags & os.O_ACCMODE and not (flags & (os.O_EXCL | O_DRAFT) and self.checks_paths):
                     opened[0].opened_changed(call.order)
 
         arguments = directory, name, number, mode & 0o7777, flags
@@ -444,8 +452,12 @@ class RemoteTree(Tree):
         self._inodes.adopt(described, last_ino)
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
-        after_crash = self._remote.after_crash
-        return RemoteFile.reopen(self._files, self._inodes.find(ino), description, after_crash=after_crash)
+        fields = description if isinstance(description, dict) else {"file": description, "size": 0}
+        inode, after_crash = self._inodes.find(ino), self._remote.after_crash
+        file = self._file_type.reopen(self._files, inode, fields["file"], after_crash=after_crash)
+        if isinstance(file, RemoteSecret):
+            file.size = fields["size"]
+        return file
 
     async def sync(self) -> None:
         if self.checks_paths:

@@ -18,12 +18,19 @@ class LockStatus:
     ) -> None:
         self._locks, self._inode_of, self._names = locks, inode_of, names
         self._answers: Mapping[tuple[int, int], Table] = {}
+        self._numbers: dict[int, int] = {}  # the inode numbers of locked keys
 
     async def fetch(self) -> None:
         self._answers = await self._locks.ask_holders()
+        locked = {ino for ino, _ in self._locks.all(self._answers) if ino >> INO_BITS}
+        numbers = {ino: self._numbers.get(ino, ino) for ino in locked}
+        for numberer in self._locks.numberers:
+            numbers |= await numberer(locked - self._numbers.keys())
+        self._numbers = numbers
 
     def rows(self) -> list[Mapping[str, Any]]:
-        return lock_status_rows(self._locks, self._inode_of, self._names(), self._answers)
+        rows = lock_status_rows(self._locks, self._inode_of, self._names(), self._answers)
+        return [{**row, "inode": self._numbers.get(row["inode"], row["inode"])} for row in rows]
 
 
 def lock_status_rows(

@@ -2,7 +2,7 @@
 
 A text is checked and committed when its writer closes it. Every other name is a *draft* in this daemon's
 memory: an editor's temporary file, or NAME.error, which says why a text was refused. A successor has no
-drafts, and no text that was being written: a text may contain a credential, so none is in the ledger.
+drafts, and after a crash no text that was being written: it may contain a credential, so the ledger has none.
 """
 
 import hashlib
@@ -20,10 +20,11 @@ from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.text import decode_text
-from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+from aspenfs.vfs.values.files import DraftFile
 
 DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
 _BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
@@ -156,9 +157,14 @@ class HookFiles:
         self._last_inherited = max(SUBDIRECTORY, last_ino)
         self._numbers = itertools.count(self._last_inherited + 1)
 
-    def reopen(self, ino: int, description: bytes) -> OpenFile:
-        """Returns a file that was open for reading. Raises Lost or Stale unless its text is unchanged."""
+    def reopen(self, ino: int, description: bytes | tuple[bytes, int, int, bool]) -> OpenFile:
+        """Returns an open file with its text. After a crash that is a reader's, and must be unchanged."""
         text = self._text(ino)
+        if isinstance(description, tuple):
+            file = OpenHookFile(self, ino, *description[:3])
+            if description[3]:
+                file.resize(len(file.buffer))  # which counts as a change
+            return file
         if text is None or _digest(text.content) != description:
             raise errors.Lost("the hook has changed since its file was opened")
         return OpenHookFile(self, ino, text.content, os.O_RDONLY, 0)
@@ -243,8 +249,10 @@ class HookFiles:
             del self._drafts[next(iter(self._drafts))]
 
 
-class OpenHookFile(BufferedFile):
+class OpenHookFile(DraftFile):
     """An open file of cluster/hooks/, with its own copy of the text."""
+
+    explains_errors = True
 
     def __init__(self, files: HookFiles, ino: int, content: bytes | None, flags: int, pid: int) -> None:
         self._files, self.ino, self._pid = files, ino, pid
@@ -262,6 +270,10 @@ class OpenHookFile(BufferedFile):
     def describe(self) -> bytes | None:
         return None if self._writes else _digest(self.buffer.whole())
 
+    def describe_privately(self) -> tuple[bytes, int, int, bool] | None:
+        flags = os.O_RDWR if self._writes else os.O_RDONLY
+        return (self.buffer.whole(), flags, self._pid, self._is_changed) if self.buffer.is_whole else None
+
     def is_written_by(self, thread: int) -> bool:
         return self._writes and same_process(thread, self._pid)
 
@@ -269,18 +281,12 @@ class OpenHookFile(BufferedFile):
         await self._files.save(self.ino, content)
 
     async def commit(self) -> None:
-        if not self.buffer.is_whole:
-            self._files.keep_refused(self.ino, self.buffer)
+        await self.flush()
         await super().commit()
 
     async def flush(self, thread: int = 0) -> None:
-        """Saves the text when the process that opened the file closes it, unless the text is empty.
-
-        Other closes are ignored: a shell closes a copy of the descriptor before it writes, and each child
-        closes its own.
-        """
-        if self.buffer and self.is_written_by(thread):
-            await self.commit()
+        if not self.buffer.is_whole:
+            self._files.keep_refused(self.ino, self.buffer)
 
     async def release(self) -> None:
         self._files.edits.remove(self)

@@ -6,7 +6,8 @@ time, it sends `stamp(now)` along with the value.
     mode, uid, gid    permission bits and owner
     mtime             ns since the epoch; by default the record's revision as ns, so that a change is
                       still seen as a change
-    ctime, atime      only if they differ from mtime
+    ctime, atime      only if they differ from mtime; a ctime that equals it marks an edit in place
+    opened            when a provisional file was opened, in ns; with the key it gives the inode number
     type              "symlink": the value is the target
     x.NAME            the extended attribute user.NAME, with NAME decoded as Latin-1, which maps every byte;
                       the value has a leading "=", because an empty attribute of a record counts as absent
@@ -36,6 +37,7 @@ GID: Final = "gid"
 MTIME: Final = "mtime"
 ATIME: Final = "atime"
 CTIME: Final = "ctime"
+OPENED: Final = "opened"
 TYPE: Final = "type"
 SYMLINK: Final = "symlink"
 XATTR: Final = "x."
@@ -56,6 +58,15 @@ def stamp(time_ns: int) -> dict[str, int | bytes | str]:
     atime are removed.
     """
     return {MTIME: time_ns, CTIME: b"", ATIME: b""}
+
+
+def edit_stamp(time_ns: int) -> dict[str, int | bytes | str]:
+    """Like `stamp`, for a write in place. Readers that have the key open may follow that."""
+    return stamp(time_ns) | {CTIME: time_ns}
+
+
+def is_edited(record: Record) -> bool:
+    return CTIME in record.attributes and record.attributes[CTIME] == record.attributes.get(MTIME)
 
 
 def overwrite(key: bytes, value: bytes, time_ns: int) -> Operation:

@@ -2,29 +2,50 @@
 
 A file's number is derived from its key's creation, so it is the same on every host and after a restart. A
 renamed file keeps its number for as long as the kernel holds the inode. Directories are prefixes and have no
-creation, so their numbers come from a local counter.
+creation, so their numbers come from a local counter. A *provisional* file (`provisional.py`) needs its number
+before its creation, so that is derived from an attribute.
 
 The table also describes its inodes for the daemon's successor, and adopts those of the previous daemon.
 """
 
+import hashlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any, NamedTuple
 
-from aspenfs.features.kv.tree.attributes import is_symlink
+from aspenfs.features.kv.tree.attributes import OPENED, file_ownership, is_symlink
 from aspenfs.features.kv.tree.paths import name_bytes_min
-from aspenfs.kv.types import Record
+from aspenfs.host.local_user import Ownership
+from aspenfs.kv.types import Attributes, Record
 
 ROOT = 1
 COUNTED = 1 << 47  # numbers from the local counter lie above this
 _CREATION_MASK = COUNTED - 1
+_HASHED = 1 << 46  # and those of files that began as provisional ones above this
 _ORDINAL_BITS = 7  # TXN_OPS_MAX keys can be created by one transaction
+
+
+class Plan(NamedTuple):
+    """How to create a provisional file's key: for whom, where, and whether its directory had a marker."""
+
+    key: bytes
+    uid: int
+    gid: int
+    prefix: bytes
+    name: bytes
+    has_marker: bool
+
+    def may(self, found: Ownership, access: int) -> bool:
+        """Whether the creator has these bits of "rwx", or can give them to itself."""
+        mode, uid, gid = found
+        return self.uid in (0, uid) or (mode >> 3 if gid == self.gid else mode & mode >> 3) & access == access
 
 
 class FileInode:
     """A file of kv/: one key from its creation to its deletion, and after that its last content."""
 
-    __slots__ = ("created", "ino", "key", "locked_as", "orphan", "target")
+    __slots__ = ("created", "ino", "key", "locked_as", "orphan", "plan", "target")
 
     def __init__(self, number: int, key: bytes | None, created: int, target: bytes | None) -> None:
         self.ino = number
@@ -32,6 +53,7 @@ class FileInode:
         self.created = created  # revision; tells this file from a later one under the same key
         self.target = target  # of a symbolic link; the kernel keeps it, so another one is another inode
         self.orphan: Record | None = None  # content of an unlinked file that may still be open
+        self.plan: Plan | None = None  # of a provisional file, whose attributes are in `orphan`
         self.locked_as = 0  # the number that identifies it to the lock manager, see `locks.py`
 
     @property
@@ -70,13 +92,25 @@ def creation(record: Record) -> int:
     return (record.create_revision << _ORDINAL_BITS | record.ordinal) & _CREATION_MASK
 
 
+def number_of(key: bytes, record: Record) -> int:
+    """Returns the inode number that a key has on every host, unless another inode has it there."""
+    if OPENED not in record.attributes:
+        return creation(record)
+    digest = hashlib.blake2b(b"%r %b" % (record.attributes[OPENED], key), digest_size=8).digest()
+    return _HASHED | int.from_bytes(digest, "big") % _HASHED
+
+
 class KeyInodes:
     """The inode table of kv/. A file whose creation number is already in use gets a number from the counter
-    instead. `changed` gets the number of each inode for which `describe` has a new result.
+    instead. `changed` gets the number of each inode for which `describe` has a new result. `owner` is that of
+    the keys that have none.
     """
 
-    def __init__(self, changed: Callable[[int], None] = lambda ino: None) -> None:
-        self._changed = changed
+    def __init__(
+        self, changed: Callable[[int], None] = lambda ino: None, owner: tuple[int, int] = (0, 0)
+    ) -> None:
+        self._changed, self._owner = changed, owner
+        self.provisional: dict[bytes, FileInode] = {}  # by the key that each will have
         self._changing: list[tuple[Collection[bytes], Collection[bytes]]] = []  # keys and prefixes
         self.root = DirectoryInode(ROOT, b"", 0)
         self.by_ino: dict[int, Inode] = {ROOT: self.root}
@@ -94,12 +128,44 @@ class KeyInodes:
             if inode.matches(record):
                 return inode
             self.detach(inode)
-        number = creation(record)
+        if (inode := self.provisional.get(key)) and inode.plan and self.suits(inode.plan, record):
+            del self.provisional[key]
+            inode.plan = inode.orphan = None
+            self.move(inode, key, record.create_revision)
+            return inode
+        number = number_of(key, record)
         if number in self.by_ino:
             number = self._count()
         inode = FileInode(number, key, record.create_revision, _target(record))
         self.by_ino[number] = self.files[key] = inode
         return inode
+
+    def suits(self, plan: Plan, record: Record) -> bool:
+        """Whether a provisional file may stand for a record, which somebody else may have made."""
+        return not is_symlink(record) and plan.may(file_ownership(record.attributes, *self._owner), 0o6)
+
+    def plan(self, plan: Plan, attributes: Attributes) -> FileInode | None:
+        """Returns the provisional file for a key, or None if another user has one that is closed to this."""
+        if (inode := self.provisional.get(plan.key)) is not None:
+            assert inode.orphan is not None
+            return inode if self.suits(plan, inode.orphan) else None
+        record = Record(b"", 0, 0, 0, 0, 0, attributes)
+        number = number_of(plan.key, record)
+        inode = FileInode(self._count() if number in self.by_ino else number, None, 0, None)
+        self.provisional[plan.key], inode.plan, inode.orphan = inode, plan, record
+        self.by_ino[inode.ino] = inode
+        return inode
+
+    def abandon(self, inode: FileInode) -> None:
+        """Makes a provisional file an unlinked one."""
+        if inode.plan is not None:
+            del self.provisional[inode.plan.key]
+            inode.plan = None
+            self._changed(inode.ino)
+
+    def set_orphan(self, inode: FileInode, record: Record) -> None:
+        inode.orphan = record
+        self._changed(inode.ino)
 
     def directory(self, prefix: bytes, name_bytes_min: int) -> DirectoryInode:
         inode = self.directories.get(prefix)
@@ -177,6 +243,7 @@ class KeyInodes:
             return
         del self.by_ino[number]
         if isinstance(inode, FileInode):
+            self.abandon(inode)
             if inode.key is not None and self.files.get(inode.key) is inode:
                 del self.files[inode.key]
         elif self.directories.get(inode.prefix) is inode:
@@ -231,3 +298,11 @@ class KeyInodes:
             elif number != ROOT:
                 directory = DirectoryInode(number, description, name_bytes_min(description))
                 self.by_ino[number] = self.directories[description] = directory
+
+    def adopt_orphans(self, orphans: Mapping[int, Any]) -> None:
+        """Gives the adopted files without a key their content and their plan (`KeySpace.orphans`)."""
+        for number, (record, plan) in orphans.items():
+            if isinstance(file := self.by_ino.get(number), FileInode) and file.key is None:
+                file.orphan, file.plan = Record(*record), plan and Plan(*plan)
+                if file.plan is not None:
+                    self.provisional[file.plan.key] = file

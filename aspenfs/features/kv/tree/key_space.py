@@ -12,7 +12,7 @@ shell.
 import re
 import stat
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import (
@@ -97,9 +97,10 @@ class KeySpace:
         locks: KeyLocks | None = None,
         mount: Mount | None = None,
     ) -> None:
-        mount = mount or Mount()
+        self.mount = mount = mount or Mount()
         self.store, self.clock, self.uid, self.gid, self.locks = store, clock, uid, gid, locks
-        self.inodes = KeyInodes(mount.inode_changed)
+        self.inodes = KeyInodes(self._inode_changed, (uid, gid))
+        self.orphans: dict[int, Any] = mount.table("kv.orphans")  # see `record_orphan`
         self.edits = RecentEdits(store, mount.table("kv.edits"))
         self.lost: Collection[FileInode] = ()  # open files whose content only the previous daemon had
         self.moves: list[PendingRename] = []
@@ -109,6 +110,19 @@ class KeySpace:
         self.changes = 0
 
     # --- inodes ---
+
+    def _inode_changed(self, ino: int) -> None:
+        inode = self.inodes.by_ino.get(ino)
+        if isinstance(inode, FileInode) and self.mount.is_open(ino):
+            self.record_orphan(inode)
+        self.mount.inode_changed(ino)
+        if not isinstance(inode, FileInode) or inode.key is not None or not self.mount.is_open(ino):
+            self.orphans.pop(ino, None)
+
+    def record_orphan(self, inode: FileInode) -> None:
+        """Leaves the content of an open file that has no key to the daemon's successor."""
+        if inode.key is None and (record := inode.orphan) is not None:
+            self.orphans[inode.ino] = record._replace(attributes=dict(record.attributes)), inode.plan
 
     def directory(self, ino: int) -> DirectoryInode:
         """Returns the directory inode `ino`. Raises Stale if the number is unknown or forgotten, or
@@ -149,6 +163,8 @@ class KeySpace:
 
         A later key of the same name is another inode, so a file that was opened before never sees it.
         """
+        if inode.plan is not None and (made := self.store.get(inode.plan.key)) is not None:
+            self.inodes.file(inode.plan.key, made)
         key = inode.key
         if key is None:
             return None
@@ -259,7 +275,7 @@ class KeySpace:
     # --- attributes ---
 
     def file_attr(self, inode: FileInode, record: Record) -> Attr:
-        return file_attr(inode.ino, record, self.uid, self.gid, 0 if inode.key is None else 1)
+        return file_attr(inode.ino, record, self.uid, self.gid, 1 if inode.key or inode.plan else 0)
 
     def directory_attr(self, inode: DirectoryInode) -> Attr:
         """Returns the stat(2) attributes of a directory. Raises NotFound if it is gone but was not removed

@@ -1,18 +1,21 @@
-"""An open file of `kv/`: reads return the key's current value, and every write(2) is one transaction.
+"""An open file of `kv/`: it reads the key's current value, and each write or replacement is one transaction.
 
 A write compares the create revision of the key that was opened. If anybody has deleted the key meanwhile, the
 write goes to the unlinked file, as in any file system; it never brings the key back, and never lands in a
-later key of the same name. Reads return the current value, because the kernel's pages belong to the inode and
-not to the open file: an older value in them would be stale for other readers.
+later key of the same name. Drafts, and the value that a reader keeps, are the mount's (`vfs/values/`).
 """
 
 import os
 from collections.abc import Sequence
+from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import stamp
+from aspenfs.features.kv.tree import provisional
+from aspenfs.features.kv.tree.attributes import edit_stamp, is_edited, stamp, times
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.levels import SHARED_VALUES
 from aspenfs.kv.merge import apply_edits
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
@@ -28,31 +31,53 @@ from aspenfs.kv.types import (
     patch,
     set_attributes,
 )
-from aspenfs.limits import VALUE_BYTES_MAX
+from aspenfs.limits import KIB, VALUE_BYTES_MAX
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import OpenFile, is_write_back, must_append_whole
+from aspenfs.vfs.tree import PAGE_BYTES, is_write_back, must_append_whole
+from aspenfs.vfs.values.files import O_DRAFT, KeyFile, Value
+
+_SHARED_BYTES_MIN: Final = 64 * KIB  # of a value for whose sake a single node raises its feature level
 
 
 async def edit(
-    space: KeySpace, inode: FileInode, request: int, changes: Attributes, *edits: Edit, appends: bool = False
+    space: KeySpace,
+    inode: FileInode,
+    request: int,
+    changes: Attributes,
+    *edits: Edit,
+    appends: bool = False,
+    unless_since_ns: int | None = None,
 ) -> int:
     """Applies edits, and then changes of attributes, to a file's key, or to its content in memory if it was
-    unlinked. Returns the revision, or 0 for an unlinked file.
+    unlinked. Returns the revision, or 0 for an unlinked file. Edits create the key of a provisional file.
 
     `changes` have the time of the call. `request` is the kernel's number for it, or 0: what the previous
-    daemon has applied for that request is not applied again.
+    daemon has applied for that request is not applied again. `unless_since_ns` is that of `KeyFile.replace`.
     """
     if request in space.edits.inherited and (revision := await space.edits.applied_at(request)):
         return revision
+    may_share = not edits and space.store.level < SHARED_VALUES and space.store.is_only_member
+    if may_share and len(space.content(inode).value) >= _SHARED_BYTES_MIN:
+        await space.store.require_level(SHARED_VALUES)  # or the history keeps the value once more
     # A client repeats its call at another member, and goes on. This proposal must not land after that.
-    is_fenced = not request and not space.store.alone and not appends
-    locks, edits = space.locks, (*edits, set_attributes(changes))
+    is_fenced = (not request and not space.store.alone and not appends) or unless_since_ns is not None
+    locks, has_edits, edits = space.locks, bool(edits), (*edits, set_attributes(changes))
     fence = None if locks is None else locks.fence(inode)
     retry = Retry()
     while retry.attempt():
         fences = () if locks is None else locks.fence_compares(inode, fence)
         if (record := space.record(inode)) is None or inode.key is None:
-            inode.orphan = _edited(space.content(inode), edits)
+            edited, revision = _edited(space.content(inode), edits), 0
+            if inode.plan is not None and has_edits:
+                space.edits.note(request, inode.plan.key, changes)
+                if not (revision := await provisional.create(space, inode.plan, edited)):
+                    continue
+                if space.record(inode) is not None:
+                    return revision
+                provisional.abandon(space, inode)  # others have removed it since
+            space.inodes.set_orphan(inode, edited)
+            return revision
+        if unless_since_ns not in (None, times(record)[1]) and not is_edited(record):
             return 0
         key = inode.key
         if is_fenced:
@@ -78,27 +103,62 @@ async def truncate(space: KeySpace, inode: FileInode, request: int) -> None:
     await edit(space, inode, request, stamp(space.clock.time_ns()), cut(0))
 
 
-class KVFile(OpenFile):
+async def create_now(space: KeySpace, inode: FileInode) -> None:
+    """Creates the key of a provisional file without a value, for a call that needs it in the store."""
+    if inode.plan is not None and space.record(inode) is None:
+        await edit(space, inode, 0, {}, append(b""))
+
+
+class KVFile(KeyFile):
     """An open key. It uses `mount` to drop the kernel's pages when an append lands at another offset than the
     kernel assumed.
     """
 
-    __slots__ = ("appends", "direct_io", "flags", "inode", "mount", "space", "times_lost", "waits")
+    _loaded: tuple[int, Value] | None = None  # with `KeySpace.changes` at that time
 
     def __init__(self, space: KeySpace, inode: FileInode, flags: int, mount: Mount) -> None:
-        self.space, self.inode, self.flags, self.mount = space, inode, flags, mount
+        self.space, self.inode, self.flags, self.mount = space, inode, flags & ~O_DRAFT, mount
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, space.store.alone)
         self.times_lost = space.locks.times_lost if space.locks is not None else 0
         self.waits = bool(flags & os.O_DSYNC)  # O_SYNC contains it
         if flags & os.O_ACCMODE:
             space.inodes.writers[inode] += 1
+        if inode.key is None:
+            space.record_orphan(inode)
+
+    @property
+    def label(self) -> str:
+        key = self.inode.plan.key if self.inode.plan else self.inode.key or b""
+        return repr(key.removeprefix(KEYS))[2:-1]
 
     def describe(self) -> tuple[int, int]:
         return self.flags, self.times_lost
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.space.content(self.inode).value[offset : offset + size]
+
+    async def load(self) -> Value:
+        changes = self.space.changes
+        if self._loaded is not None and self._loaded[0] == changes and self.inode.key is not None:
+            return self._loaded[1]
+        return self.keep(self.space.content(self.inode))
+
+    def keep(self, record: Record) -> Value:
+        """Returns the value of the key's current record, and saves the next `load` a read if it is small."""
+        value = Value(record.value, is_edited(record))
+        self._loaded = (self.space.changes, value) if len(record.value) <= PAGE_BYTES else None
+        return value
+
+    async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
+        space, edits = self.space, (cut(0), append(content))
+        self.check_locks()
+        changes = stamp(space.clock.time_ns())
+        revision = await edit(
+            space, self.inode, self.request, changes, *edits, unless_since_ns=unless_since_ns
+        )
+        if self.waits and revision:
+            await space.store.committed(revision)
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
@@ -121,7 +181,7 @@ class KVFile(OpenFile):
             data = data[:room]
         written = append(data) if appends else patch(offset, data)
         revision = await edit(
-            space, inode, self.request, stamp(space.clock.time_ns()), written, appends=appends
+            space, inode, self.request, edit_stamp(space.clock.time_ns()), written, appends=appends
         )
         if appends and not space.store.alone:
             record = space.record(inode)
@@ -146,6 +206,9 @@ class KVFile(OpenFile):
             writers[self.inode] -= 1
             if not writers[self.inode]:
                 del writers[self.inode]
+                provisional.abandon(self.space, self.inode)
+        if self.inode.key is None and not self.mount.is_open(self.inode.ino):
+            self.space.orphans.pop(self.inode.ino, None)
 
     async def sync(self, data_only: bool) -> None:
         record = self.space.record(self.inode)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import CTIME, MTIME, times
+from aspenfs.features.kv.tree.attributes import CTIME, MTIME, OPENED, times
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
     MARKERS,
@@ -222,6 +222,9 @@ def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: i
             if len(target) > KEY_BYTES_MAX + len(KEYS):
                 raise errors.NameTooLong(target)
             attributes = dict(record.attributes)
+            attributes.pop(OPENED, None)
+            if isinstance(replaced, tuple) and OPENED in replaced[1].attributes:  # it keeps its inode number
+                attributes[OPENED] = replaced[1].attributes[OPENED]
             if key.startswith(KEYS):
                 attributes[MTIME] = times(record)[1]  # or a time that came from the revision would change
                 if not source.directory:

@@ -28,6 +28,9 @@ def adopt(
         for level in levels(prefix):  # `invalidations` walks from the root, also to a mounted subtree
             space.directory_inode(level.directory)
     files = {inode for inode in map(inodes.by_ino.get, opened) if isinstance(inode, FileInode)}
+    for ino in space.orphans.keys() - {file.ino for file in files}:
+        del space.orphans[ino]
+    inodes.adopt_orphans(space.orphans)
     with suppress(errors.Diverged, errors.Corrupt):  # every cache is invalidated after the repair
         for prefix, directory in inodes.directories.items():
             directory.absent = not space.is_directory(prefix)

@@ -15,13 +15,13 @@ from typing import Any
 
 from aspenfs import errors
 from aspenfs.features.files.core.locks.manager import Locks
-from aspenfs.features.kv.tree import attributes, namespace, takeover
+from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.invalidations import invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.features.kv.tree.locks import KeyLocks
-from aspenfs.features.kv.tree.open_file import KVFile, edit, truncate
+from aspenfs.features.kv.tree.open_file import KVFile, create_now, edit, truncate
 from aspenfs.features.kv.tree.paths import levels
 from aspenfs.features.kv.tree.rename import follow_renames, rename
 from aspenfs.features.kv.tree.rights import KeyRights
@@ -46,6 +46,7 @@ from aspenfs.vfs.tree import (
     Usage,
     request_of,
 )
+from aspenfs.vfs.values.files import O_DRAFT
 
 
 class KVTree(Tree):
@@ -56,7 +57,7 @@ class KVTree(Tree):
     name = "kv"
     root = ROOT
     keyspaces = (KEYS, MARKERS)
-    writable = checks_paths = keeps_numbers = True
+    writable = checks_paths = keeps_numbers = has_values = has_keys = True
 
     def __init__(
         self,
@@ -87,7 +88,9 @@ class KVTree(Tree):
         space = self.space
         found = namespace.resolve(space, space.directory(parent), name)
         if found is None:
-            raise errors.NotFound(name)
+            if (new := provisional.find(space, space.directory(parent), name)) is None:
+                raise errors.NotFound(name)
+            found = new, space.content(new)
         if isinstance(found, DirectoryInode):
             return space.directory_attr(found)
         return space.file_attr(*found)
@@ -95,7 +98,12 @@ class KVTree(Tree):
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
         found = namespace.resolve(self.space, self.space.directory(parent), name)
         there = found[0] if isinstance(found, tuple) else found
+        there = there or provisional.find(self.space, self.space.directory(parent), name)
         return there is not None and there.ino == ino
+
+    def is_provisional(self, ino: int) -> bool:
+        found = self.space.inodes.by_ino.get(ino) if self.space.inodes.provisional else None
+        return isinstance(found, FileInode) and found.plan is not None
 
     async def getattr(self, ino: int) -> Attr:
         space = self.space
@@ -117,13 +125,24 @@ class KVTree(Tree):
     async def _open(self, inode: FileInode, flags: int, caller: Caller) -> OpenFile:
         if inode.symlink:
             raise errors.LoopDetected(inode.key)
-        self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
-        if flags & os.O_TRUNC:
+        record = self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
+        if not (inode.created or inode.plan or self.mount.is_open(inode.ino)):
+            raise errors.Stale("this new key was never stored")
+        if flags & os.O_TRUNC and not flags & O_DRAFT:
             await truncate(self.space, inode, request_of(caller))
-        return KVFile(self.space, inode, flags, self.mount)
+            record = self.space.content(inode)
+        file = KVFile(self.space, inode, flags, self.mount)
+        file.keep(record)
+        return file
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        return list_names(self.space, self.space.directory(ino), behind, limit)
+        """Provisional files come first. The cursor has their names, since they may be stored meanwhile."""
+        directory = self.space.directory(ino)
+        new, position = behind or (provisional.names(self.space, directory), None)
+        names, position = list_names(self.space, directory, position, limit)
+        if new:
+            names = [name for name in names if name not in new] if behind else new + names
+        return names, None if position is None else (new, position)
 
     def listing_version(self, ino: int) -> int | None:
         return self.space.changes  # what is below a directory may change its names too
@@ -179,6 +198,9 @@ class KVTree(Tree):
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
         space = self.space
+        is_deferred = flags & O_DRAFT and not flags & os.O_EXCL
+        if is_deferred and (new := provisional.plan(space, parent, name, mode, caller)):
+            return space.file_attr(new, space.content(new)), KVFile(space, new, flags, self.mount)
         inode, _, made = await namespace.make_file(space, parent, name, mode, flags, caller)
         self._opening.append(inode.ino)
         try:
@@ -210,9 +232,14 @@ class KVTree(Tree):
         raise errors.NotPermitted("a key has one name")
 
     async def unlink(self, parent: int, name: bytes) -> None:
-        await namespace.unlink(self.space, parent, name)
+        if (new := provisional.find(self.space, self.space.directory(parent), name)) is not None:
+            provisional.abandon(self.space, new)
+        else:
+            await namespace.unlink(self.space, parent, name)
 
     async def rmdir(self, parent: int, name: bytes) -> None:
+        if provisional.at_or_below(self.space, parent, name):
+            raise errors.DirectoryNotEmpty(name)
         await namespace.rmdir(self.space, parent, name)
 
     async def rename(
@@ -224,6 +251,9 @@ class KVTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
+        for place in ((parent, name), (new_parent, new_name)):
+            for new in provisional.at_or_below(self.space, *place):
+                await create_now(self.space, new)
         await rename(self.space, parent, name, new_parent, new_name, flags)
 
     # --- locks ---
@@ -238,6 +268,7 @@ class KVTree(Tree):
         return self.space.locks, found, creation(self.space.content(found))
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
+        await create_now(self.space, self.space.file(ino))
         locks, found, number = self._lockable(ino)
         readable = partial(self.mount.wait_invalidated, ino)
         if locks.identify(found, number):

@@ -14,6 +14,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.seams import Clock
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import OpenFile
@@ -23,7 +24,7 @@ class ViewContext(NamedTuple):
     """The inputs of an `EngineView`: the path of its mount, the engine, the engine's storage and a clock.
 
     `empty_directories` exist only on this node. The daemon's successor inherits them. `is_client` means that
-    the view serves one client mount.
+    the view serves one client mount. `writers` are the tree's, since open files outlast a seal.
     """
 
     mount: str
@@ -32,6 +33,7 @@ class ViewContext(NamedTuple):
     clock: Clock
     empty_directories: dict[str, None]
     is_client: bool = False
+    writers: OpenWriters = OpenWriters()
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to
@@ -118,8 +120,8 @@ class EngineView(ABC):
         raise errors.NotSupported("what lies here has no other name")
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        """Implements truncate(2), and a client's ftruncate(2), which arrives without a handle."""
         raise errors.AccessDenied(path)
 
 
-DRAFT: Final = "draft"  # describes a file that is open for writing, whose loss a successor logs
 VALUE_NAME: Final = "%value"  # the secret `a` where `a` is also a directory, as in kv/

@@ -2,9 +2,6 @@
 
 Values are read, written and deleted through `SecretsCore`, which authorizes and audits them like any client's
 requests. Names and attributes come directly from the engine's rows, filtered by the policies.
-
-Written bytes become a version only when the process that opened the file closes it. So the output of several
-child processes into one shell redirection becomes one version.
 """
 
 import json
@@ -13,7 +10,7 @@ import re
 import stat
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.kv.engine import KvEngine
@@ -23,7 +20,6 @@ from aspenfs.features.secrets.core.request import NO_DATA, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.tree.engine_view import (
-    DRAFT,
     VALUE_NAME,
     EngineView,
     NamePager,
@@ -35,9 +31,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     value_file,
 )
 from aspenfs.features.secrets.tree.readers import VersionFile
-from aspenfs.vfs.buffer import Buffer, BufferedFile
-from aspenfs.vfs.bytes_file import FrozenFile
-from aspenfs.vfs.processes import same_process
+from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.vfs.tree import OpenFile
 
 EMPTY_MAX: Final = 10_000  # directories, until the next mount
@@ -47,7 +41,7 @@ SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
 _NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surrogates, which UTF-8 has not
 
 
-class KvSecretsView(EngineView):
+class KvSecretsView(EngineView, WrittenView):
     """Shows one KV mount, of version 1 or 2, as a directory tree with a file for each secret."""
 
     def __init__(self, place: ViewContext) -> None:
@@ -56,8 +50,7 @@ class KvSecretsView(EngineView):
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._empty = place.empty_directories  # that were made here and have nothing in them yet
         self._is_client = place.is_client
-        self._writers: dict[str, list[SecretWriter]] = {}  # open files, by secret
-        self._new: dict[str, SecretWriter] = {}  # secrets that were made here and have no version yet
+        self._writers = place.writers
 
     def _data(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
@@ -93,14 +86,21 @@ class KvSecretsView(EngineView):
         try:
             response = await who.request(SecretsOperation.UPDATE, self._data(secret), data)
         except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
-            if seen in (None, await self._newest(secret)):
+            if seen in (None, await self.newest(secret)):
                 raise
             raise errors.Conflict(f"{secret} has got another version since it was opened") from None
         while self._empty and (secret := _parent(secret).rstrip("/")):
             self._empty.pop(secret, None)
         return response.version
 
-    async def _newest(self, secret: str) -> int:
+    async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
+        return await self.write(who, name, SecretValue.of_file(content), seen)
+
+    def check_write(self, who: Authorizer, name: str) -> None:
+        if not who.may(SecretsOperation.CREATE, self._data(name)):
+            who.require(SecretsOperation.UPDATE, self._data(name))
+
+    async def newest(self, secret: str) -> int:
         """Returns the number of the newest version, deleted or not; 0 if there is none."""
         metadata = await self._versions.metadata(secret)
         return metadata.current if metadata is not None else 0
@@ -129,19 +129,17 @@ class KvSecretsView(EngineView):
             who.may(one, self._data(secret)) for one in (SecretsOperation.READ, SecretsOperation.UPDATE)
         )
         # The capability `create` alone shows a secret while its creator has it open.
-        is_own = any(writer.uid == who.identity.uid for writer in self._writers.get(secret, ()))
-        if not (
-            reads or writes or is_own or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))
-        ):
+        own = self._writers.of(self._mount, secret, who)
+        if not (reads or writes or own or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))):
             raise who.hide(self._data(secret))
         metadata, now_ns = await self._versions.metadata(secret), self._versions.clock.time_ns()
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
         if metadata is not None and newest is not None and newest.is_readable(now_ns):
             size = self._versions.size(secret, metadata.current)
             return value_file(size, newest.created_ns, reads=reads, writes=writes)
-        if (new := self._new.get(secret)) is None:
+        if not any(writer.writing.is_new for writer in own):
             raise errors.NotFound(path)
-        return ViewStat(stat.S_IFREG | 0o600, len(new.buffer) if new.uid == who.identity.uid else 0, now_ns)
+        return ViewStat(stat.S_IFREG | 0o600, len(own[-1].buffer), now_ns)
 
     async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
         """Resolves the path a.d/NAME to the secret `a`, NAME ("" for a.d itself) and the contents of all its
@@ -180,7 +178,9 @@ class KvSecretsView(EngineView):
         if not after:
             if path and self._versions.storage.stat(METADATA + path) is not None:
                 shown = [VALUE_NAME, *shown]
-            made = {name[len(below) :] for name in (*self._empty, *self._new) if _parent(name) == below}
+            writings = (writer.writing for writer in self._writers)
+            new = (one.name for one in writings if one.is_new and one.mount == self._mount)
+            made = {name[len(below) :] for name in (*self._empty, *new) if _parent(name) == below}
             shown = [*(made - {name.rstrip("/") for name in names}), *shown]
         return shown, names[-1] if len(names) == limit else None
 
@@ -194,26 +194,28 @@ class KvSecretsView(EngineView):
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
             return await self._open_field(who, *field[:2])
         path, writes = self._data(secret), access != os.O_RDONLY
+        newest = await self.newest(secret) if writes else 0
+        own = self._writers.of(self._mount, secret, who) if writes else ()
+        is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own)
         # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
-        reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or secret in self._new)
+        reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or is_new)
         if reads:
             who.require(SecretsOperation.READ, path)
         if writes:
             who.require(SecretsOperation.UPDATE, path)
-        for writer in list(self._writers.get(secret, ())):
-            await writer.commit_if_emptied()
-            if not writes and (content := writer.unsettled) is not None:
-                await who.check(SecretsOperation.READ, path)
-                return FrozenFile(content)
-        if not reads or secret in self._new:
+        if not reads or is_new:
             await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
-            return SecretWriter(self, secret, who, b"", None) if writes else FrozenFile(b"")
-        value, number = await self._read(who, secret)
-        if not writes:
-            return VersionFile(value.content, number)
-        if flags & os.O_TRUNC:
-            return SecretWriter(self, secret, who, b"", None)
-        return SecretWriter(self, secret, who, value.content, number)
+        else:
+            value, number = await self._read(who, secret)
+            if not writes:
+                return VersionFile(value.content, number)
+            if not flags & os.O_TRUNC:
+                return SecretWriter(self._writers, self._writing(who, secret, number), value.content)
+        return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new))
+
+    def _writing(self, who: Authorizer, secret: str, *versions: Any) -> Writing:
+        identity = who.identity
+        return Writing(self._mount, secret, identity.uid, identity.pid or 0, SECRET_BYTES_MAX, *versions)
 
     async def _open_field(self, who: Authorizer, secret: str, name: str, version: int = 0) -> VersionFile:
         value, number = await self._read(who, secret, version)
@@ -225,7 +227,7 @@ class KvSecretsView(EngineView):
     async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
         field = await self._field(path)
         secret = secret_of(path) if field is None else field[0]
-        if not self._is_versioned or version == await self._newest(secret):
+        if not self._is_versioned or version == await self.newest(secret):
             version = 0  # a policy may forbid the parameter
         if field is not None:
             return (await self._open_field(who, secret, field[1], version)).content
@@ -240,52 +242,23 @@ class KvSecretsView(EngineView):
         return secret_of(path)
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
-        """Opens a new secret for writing. It is stored when the file is closed; until then only this node
-        shows it.
+        """Opens a new secret for writing. It is stored when the file is closed; until then only its creator
+        sees it.
         """
         secret = await self._changeable(path)
-        newest = await self._newest(secret)  # as by Vault's API, one that was deleted is changed and not made
+        newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
         overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
-        writer = self._new[secret] = SecretWriter(self, secret, who, b"", None if overwrites else newest)
-        return writer
+        return SecretWriter(
+            self._writers, self._writing(who, secret, None if overwrites else newest, newest, True)
+        )
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
-        """Resizes the user's newest open file of this secret, since ftruncate(2) arrives without a file
-        handle.
-
-        Without an open file, it writes a resized version at once, unless the size is right: the daemon's
-        successor repeats the request after a crash.
-        """
         secret = secret_of(path)
-        for open_writer in reversed(self._writers.get(secret, ())):
-            if open_writer.uid == who.identity.uid:
-                open_writer.resize(size)
-                return
-        newest = await self._newest(secret)
-        has_size = newest and self._versions.size(secret, newest) == size
-        writer = await self.open(who, path, truncate_flags(who, self._data(secret), size))
-        assert isinstance(writer, SecretWriter)
-        try:
-            if has_size:
-                writer.discard()
-            else:
-                writer.resize(size)
-        finally:
-            await writer.release()
-
-    def opened(self, secret: str, writer: "SecretWriter") -> None:
-        self._writers.setdefault(secret, []).append(writer)
-
-    def closed(self, secret: str, writer: "SecretWriter") -> None:
-        self.forget_new(secret)
-        self._writers[secret].remove(writer)
-        if not self._writers[secret]:
-            del self._writers[secret]
-
-    def forget_new(self, secret: str) -> None:
-        """Stops showing a secret as newly created, because it now has a version or its file was closed."""
-        self._new.pop(secret, None)
+        newest = await self.newest(secret)
+        stored_size = self._versions.size(secret, newest) if newest else None
+        opening = partial(self.open, who, path, truncate_flags(who, self._data(secret), size))
+        await truncate(self, who, self._writers.of(self._mount, secret, who), opening, size, stored_size)
 
     # --- names ---
 
@@ -326,74 +299,6 @@ class KvSecretsView(EngineView):
         if target != secret:
             await self.write(who, target, value, None)
             await who.request(SecretsOperation.DELETE, self._data(secret))
-
-
-class SecretWriter(BufferedFile):
-    """A secret that is open for writing.
-
-    `seen` is the version from which the content was read. If another version has been written since, storing
-    raises Conflict instead of overwriting it. With None, the write is unconditional.
-    """
-
-    def __init__(
-        self, area: KvSecretsView, secret: str, who: Authorizer, content: bytes, seen: int | None
-    ) -> None:
-        super().__init__(Buffer(content, SECRET_BYTES_MAX, f"a secret has {SECRET_BYTES_MAX} bytes at most"))
-        self._area, self._secret, self._who, self._seen = area, secret, who, seen
-        self.uid = who.identity.uid
-        area.opened(secret, self)
-        self._closing = self._committing = False
-        self._emptied = not content  # which is a change by itself, if nothing follows
-
-    async def store(self, content: bytes) -> None:
-        """Writes `content` as a new version. Raises Conflict if `seen` is outdated; only this file's changes
-        are then lost.
-        """
-        self._emptied, self._committing = False, True
-        try:
-            number = await self._area.write(self._who, self._secret, SecretValue.of_file(content), self._seen)
-        finally:
-            self._committing = False
-        if self._seen is not None:
-            self._seen = number
-        self._area.forget_new(self._secret)
-
-    def describe(self) -> str:
-        return DRAFT
-
-    def discard(self) -> None:
-        """Makes `release` store nothing."""
-        self._is_changed = self._emptied = False
-
-    async def flush(self, thread: int = 0) -> None:
-        if same_process(thread, self._who.identity.pid or 0):
-            self._closing = True
-            await self.commit()
-
-    @property
-    def unsettled(self) -> bytes | None:
-        """The content that `release` is committing after close(2) has returned, for concurrent readers;
-        otherwise None.
-        """
-        is_unsettled = self._closing and self._committing and self._seen is None and self.buffer.is_whole
-        return self.buffer.whole() if is_unsettled else None
-
-    async def commit_if_emptied(self) -> None:
-        """Stores an empty version if this file was truncated and closed without a write. Called when the
-        secret is opened again.
-
-        `flush` cannot decide this, because a shell closes a copy of the descriptor before it writes.
-        """
-        if self._closing and self._emptied:
-            self._is_changed = True
-            await self.commit()
-
-    async def release(self) -> None:
-        self._is_changed |= self._emptied
-        try:
-            await self.commit()
-        finally:
-            self._area.closed(self._secret, self)
 
 
 def _files_of(value: SecretValue) -> Mapping[str, bytes]:

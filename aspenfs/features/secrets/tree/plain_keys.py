@@ -1,6 +1,7 @@
 """secrets/keys/: the keys of kv/ as files, with access controlled by policies."""
 
 import os
+from functools import partial
 from itertools import islice
 
 from aspenfs import errors, limits
@@ -9,7 +10,6 @@ from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.core.request import ExactPath, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
-    DRAFT,
     VALUE_NAME,
     EngineView,
     NamePager,
@@ -27,17 +27,16 @@ from aspenfs.features.secrets.tree.key_names import (
     key_of,
     target_of,
 )
-from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.vfs.bytes_file import FrozenFile
-from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 
-class PlainKeysView(EngineView):
+class PlainKeysView(EngineView, WrittenView):
     def __init__(self, place: ViewContext) -> None:
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
-        self.writers: list[KeyWriter] = []  # open files, oldest first
+        self._writers = place.writers
 
     def _policy_path(self, path: str) -> str:
         return ExactPath(f"{self.mount}/{path}")
@@ -59,7 +58,7 @@ class PlainKeysView(EngineView):
         reads = who.may(SecretsOperation.READ, self._policy_path(key))
         writes = who.may(SecretsOperation.UPDATE, self._policy_path(key))
         # The capability `create` alone shows a key while its creator has it open.
-        is_open = any((writer.key, writer.uid) == (key, who.identity.uid) for writer in self.writers)
+        is_open = self._writers.of(self.mount, key, who)
         if not is_open and (record is None or not (reads or writes)):
             raise errors.NotFound(path)
         return value_file(len(record.value) if record is not None else 0, 0, reads=reads, writes=writes)
@@ -88,88 +87,52 @@ class PlainKeysView(EngineView):
             value = SecretValue.of_fields(found.data or {}).content
         if access == os.O_RDONLY:
             return FrozenFile(value)
-        return KeyWriter(self, who, key, b"" if flags & os.O_TRUNC else value)
+        return await self._writer(who, key, None if flags & os.O_TRUNC else value)
+
+    async def _writer(self, who: Authorizer, key: str, value: bytes | None) -> SecretWriter:
+        """Returns an open file that begins with `value`, or that empties the key."""
+        writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
+        if value is None:
+            writing = writing._replace(emptied_at=await self.newest(key))
+        return SecretWriter(self._writers, writing, value or b"")
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
-        """Creates an empty key at once and opens it. If the policies allow `create` but not `update`, it is
-        stored on close.
+        """Opens a new key, which is stored on close. As in kv/, it is created at once with O_EXCL or without
+        O_TRUNC, if the policies allow `update` too.
         """
         key = key_of(path)
         exists, empty = self.keys.get(key) is not None, SecretValue(RAW, b"").fields()
         if exists and flags & os.O_EXCL:
             who.require(SecretsOperation.CREATE, self._policy_path(key))
             raise errors.AlreadyExists(path)
-        if not exists and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
-            await self.write(who, key, b"")
-        else:
-            await who.check(
-                SecretsOperation.UPDATE if exists else SecretsOperation.CREATE, self._policy_path(key)
-            )
-        return KeyWriter(self, who, key, b"")
+        is_deferred = flags & (os.O_TRUNC | os.O_EXCL) == os.O_TRUNC
+        if not (exists or is_deferred) and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
+            await self.store(who, key, b"", None)
+            return await self._writer(who, key, b"")
+        await who.check(
+            SecretsOperation.UPDATE if exists else SecretsOperation.CREATE, self._policy_path(key)
+        )
+        return await self._writer(who, key, None)
 
-    async def write(self, who: Authorizer, key: str, value: bytes) -> None:
-        await who.request(SecretsOperation.UPDATE, self._policy_path(key), SecretValue(RAW, value).fields())
+    async def newest(self, key: str) -> int:
+        record = self.keys.get(key)
+        return 0 if record is None else record.mod_revision
+
+    async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
+        await who.request(
+            SecretsOperation.UPDATE, self._policy_path(name), SecretValue(RAW, content).fields()
+        )
+        return await self.newest(name)
+
+    def check_write(self, who: Authorizer, name: str) -> None:
+        if not who.may(SecretsOperation.CREATE, self._policy_path(name)):
+            who.require(SecretsOperation.UPDATE, self._policy_path(name))
 
     async def remove(self, who: Authorizer, path: str) -> None:
         await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
-        """Resizes the calling process's open file of this key, since ftruncate(2) arrives without a file
-        handle.
-
-        Without an open file, it writes the resized value at once, unless the size is right: the daemon's
-        successor repeats the request after a crash.
-        """
         key = key_of(path)
-        for writer in reversed(self.writers):
-            if writer.is_of(who, key):
-                writer.resize(size)
-                return
-        file = await self.open(who, path, truncate_flags(who, self._policy_path(key), size))
-        assert isinstance(file, KeyWriter)
-        try:
-            if (record := self.keys.get(key)) is not None and len(record.value) == size:
-                file.discard()
-            else:
-                file.resize(size)
-        finally:
-            await file.release()
-
-
-class KeyWriter(BufferedFile):
-    """A key that is open for writing: its value is written when the program that opened it closes it."""
-
-    def __init__(self, area: PlainKeysView, who: Authorizer, key: str, value: bytes) -> None:
-        super().__init__(Buffer(value, limits.VALUE_BYTES_MAX))
-        self._area, self._who = area, who
-        self.key, self.uid = key, who.identity.uid
-        self._emptied = not value  # not stored by `flush`: a shell closes a copy before it writes
-        area.writers.append(self)
-
-    def is_of(self, who: Authorizer, key: str) -> bool:
-        own, other = self._who.identity, who.identity
-        return (key, other.uid) == (self.key, self.uid) and same_process(other.pid or 0, own.pid or 0)
-
-    async def store(self, content: bytes) -> None:
-        self._emptied = False
-        await self._area.write(self._who, self.key, content)
-
-    def describe(self) -> str:
-        return DRAFT
-
-    def discard(self) -> None:
-        """Makes `release` store nothing."""
-        self._is_changed = self._emptied = False
-
-    async def flush(self, thread: int = 0) -> None:
-        if same_process(thread, self._who.identity.pid or 0):
-            await self.commit()
-
-    async def sync(self, data_only: bool) -> None:
-        self._is_changed |= self._emptied
-        await super().sync(data_only)
-
-    async def release(self) -> None:
-        self._area.writers.remove(self)
-        self._is_changed |= self._emptied
-        await self.commit()
+        stored_size = None if (record := self.keys.get(key)) is None else len(record.value)
+        opening = partial(self.open, who, path, truncate_flags(who, self._policy_path(key), size))
+        await truncate(self, who, self._writers.of(self.mount, key, who), opening, size, stored_size)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from aspenfs import errors
 from aspenfs.vfs.bytes_file import FrozenFile
-from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.files import Value, ValueFile
 
 
 class ReaderRecord(NamedTuple):
@@ -31,7 +31,7 @@ class VersionFile(FrozenFile):
         self.version = version
 
 
-class Reader(FrozenFile):
+class Reader(FrozenFile, ValueFile):
     """A file that this daemon has opened for reading."""
 
     def __init__(self, content: bytes, record: ReaderRecord | bytes) -> None:
@@ -42,8 +42,11 @@ class Reader(FrozenFile):
     def describe(self) -> ReaderRecord | bytes:
         return self._record
 
+    async def load(self) -> Value:
+        return Value(self.content)
 
-class InheritedReader(OpenFile):
+
+class InheritedReader(ValueFile):
     """A file that an earlier daemon has opened for reading. `load` returns its content and the digest now."""
 
     def __init__(self, record: ReaderRecord, load: Callable[[], Awaitable[tuple[bytes, bytes]]]) -> None:
@@ -54,6 +57,9 @@ class InheritedReader(OpenFile):
         return self._record
 
     async def read(self, offset: int, size: int) -> bytes:
+        return (await self.load()).content[offset : offset + size]
+
+    async def load(self) -> Value:
         """Raises Sealed until the node is unsealed, and Lost if the user cannot read that content any
         more.
         """
@@ -65,4 +71,4 @@ class InheritedReader(OpenFile):
             if digest != self._record.digest:
                 raise errors.Lost("the content of this open file is gone: open it again")
             self._content = content
-        return self._content[offset : offset + size]
+        return Value(self._content)

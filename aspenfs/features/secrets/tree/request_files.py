@@ -11,8 +11,9 @@ file gives no response.
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.files import DraftFile
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 
@@ -21,8 +22,10 @@ def _new_request() -> Buffer:
     return Buffer(b"", REQUEST_BYTES_MAX, f"a request has {REQUEST_BYTES_MAX} bytes at most")
 
 
-class SubmissionFile(BufferedFile):
-    """An open file that passes the written bytes to `submit` at each close(2), which reports any error."""
+class SubmissionFile(DraftFile):
+    """An open file that passes the written bytes to `submit` at the last close(2), which gets any error."""
+
+    is_request = True
 
     def __init__(self, submit: Callable[[bytes], Awaitable[None]]) -> None:
         super().__init__(_new_request())
@@ -37,8 +40,9 @@ class SubmissionFile(BufferedFile):
         self.buffer.resize(0)
         await self._submit(content)
 
-    async def flush(self, thread: int = 0) -> None:
-        await self.commit()
+    async def truncate(self, size: int) -> None:
+        self.buffer.resize(min(size, len(self.buffer)))
+        self._is_changed = bool(self.buffer)
 
     async def sync(self, data_only: bool) -> None:
         """Only reports an earlier refused write. It does not submit, since more of the request may follow."""

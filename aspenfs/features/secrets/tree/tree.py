@@ -35,6 +35,7 @@ from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, dire
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
+from aspenfs.features.secrets.tree.writers import DRAFT, OpenWriters, SecretWriter, WrittenView
 from aspenfs.kv.types import Event
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
@@ -74,7 +75,7 @@ class SecretsTree(Tree):
     entry_timeout_s = 0.0
     attr_timeout_s = 0.05  # the kernel looks at a directory's mode right after its name
     writable = True
-    keeps_numbers = True
+    keeps_numbers = has_values = True
     keyspaces = (KEYSPACE,)
 
     def __init__(
@@ -93,6 +94,7 @@ class SecretsTree(Tree):
         # By directory above, storage, path and type of a mount.
         self._areas: dict[tuple[str, ...], EngineView] = {}
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.store)
+        self._writers = OpenWriters()
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
@@ -168,6 +170,7 @@ class SecretsTree(Tree):
                     self.core.clock,
                     self._table(f"secrets directories {mount.storage}"),
                     self._client is not None,
+                    self._writers,
                 )
             )
             self._areas[key] = area
@@ -240,12 +243,13 @@ class SecretsTree(Tree):
         if not above.path or self._is_above_mounts(above.path):
             return await super().lookup_all(ino, names)
         area, who, below = await self._at(above)
+        places = [self._child(ino, name, None) for name in names]  # first: it refuses invalid names
         await area.prepare(below, [_below("", name) for name in names])
         found: list[Attr | None] = []
-        for name in names:
+        for name, place in zip(names, places, strict=True):
             try:
                 shown = await area.find(who, _below(below, name))
-                found.append(self._attr(self._child(ino, name, None), shown))
+                found.append(self._attr(place, shown))
             except (errors.NotFound, errors.NameTooLong):
                 found.append(None)
         return found
@@ -290,12 +294,24 @@ class SecretsTree(Tree):
         area, who, below = await self._at(place, caller.pid)
         file = await area.open(who, below, flags)
         if not isinstance(file, FrozenFile):
-            return file
+            return self._attached(file, place)
         if area is self._system:
             return Reader(file.content, file.content)
         version = file.version if isinstance(file, VersionFile) else 0
         digest = await self._digest(place, file.content)
         return Reader(file.content, ReaderRecord(caller.uid, caller.gid, caller.pid, version, digest))
+
+    def _attached(self, file: OpenFile, place: UserPath) -> OpenFile:
+        if not isinstance(file, SecretWriter):
+            return file
+
+        async def opener() -> tuple[WrittenView, Authorizer]:
+            area, who, _ = await self._at(place, file.writing.pid)
+            if not isinstance(area, WrittenView):
+                raise errors.NotFound("another engine is mounted at the path of this open file now")
+            return area, who
+
+        return file.attach(place, opener)
 
     async def _digest(self, place: UserPath, content: bytes) -> bytes:
         return await self.core.opened().path_hashes.digest(place.path, content)
@@ -305,7 +321,7 @@ class SecretsTree(Tree):
     ) -> tuple[Attr, OpenFile]:
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
-        file = await area.create(who, below, flags)
+        file = self._attached(await area.create(who, below, flags), place)
         return self._attr(place, await area.find(who, below)), file
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
@@ -366,7 +382,11 @@ class SecretsTree(Tree):
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
         place = self._inodes.item(ino)
-        if description == areas.DRAFT:  # if only its RELEASE is left, no process gets the error
+        if isinstance(description, dict):
+            return self._attached(
+                SecretWriter.adopt(self._writers, description), UserPath(*description["place"])
+            )
+        if description == DRAFT:  # if only its RELEASE is left, no process gets the error
             log.warning("secrets: what an open file has not stored yet is lost: uid=%d", place.uid)
             raise errors.Lost("a draft was in the memory of the previous daemon")
         if isinstance(description, bytes):

@@ -8,7 +8,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.kv.tree import paths
-from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME
+from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME, OPENED
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.snapshots.core.actions import (
     ADDED,
@@ -51,7 +51,7 @@ def _path(key: bytes) -> bytes:
 
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
     """Whether two rows are equal but for the times that no user has set, as `files_diff.is_same` has it."""
-    ignored = dict.fromkeys((ATIME, CTIME) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
+    ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 
 

@@ -331,23 +331,6 @@ async def test_deleting_a_repository_frees_its_unfinished_files(team: Team, tmp_
     assert (await paths.tree.getattr(ino)).size == 0
 
 
-@in_team
-async def test_an_emptied_text_is_empty_for_an_open_that_overtakes_its_release(
-    team: Team, tmp_path: Path
-) -> None:
-    paths, seen = Paths(team, tmp_path), []
-
-    async def read() -> None:
-        seen.append(await paths.read(BODY))
-
-    await team.tracker.open_issue(ANN, "title", "former")
-    file = await paths.open(BODY, os.O_WRONLY | os.O_TRUNC)
-    team.store.overtaking = read
-    await file.release()
-    assert seen == [b""]
-    assert await paths.read("r/error") == b""
-
-
 def test_the_oldest_refusal_makes_room() -> None:
     workspace = EditWorkspace()
     for uid in range(REFUSALS_MAX + 1):

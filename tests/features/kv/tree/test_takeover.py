@@ -94,7 +94,7 @@ async def test_numbers_and_open_files_stay_with_their_keys_through_renames(node)
 
 
 @with_node
-async def test_an_unlinked_key_gives_eio_and_its_number_is_not_used_again(node):
+async def test_an_unlinked_key_keeps_its_content_and_its_number_is_not_used_again(node):
     await node.put("gone", "new", "old")
     old, handles = await node.inode("old"), [await node.open("gone"), await node.open("old")]
     await node.fs.unlink(await node.inode(), b"gone")
@@ -103,12 +103,13 @@ async def test_an_unlinked_key_gives_eio_and_its_number_is_not_used_again(node):
     node.crash()
     node.start()
     assert await node.inode("old") != old
-    for file in map(node.fs.file, handles):
-        for call in (partial(file.read, 0, 9), partial(file.write, 0, b"x"), file.flush):
-            with pytest.raises(errors.Lost):
-                await call()
-    with pytest.raises(errors.Lost):  # the kernel asks before it reads
-        await node.fs.getattr(old)
+    await node.fs.file(handles[0]).write(0, b"G")
+    node.crash()
+    node.start()
+    assert [await node.read(handle) for handle in handles] == [b"Gone", b"old"]
+    for handle in handles:
+        await node.fs.release(handle)
+    assert not node.ledger.table("kv.orphans")
 
 
 @with_node

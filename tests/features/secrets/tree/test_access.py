@@ -138,7 +138,9 @@ def test_a_right_that_ends_while_a_file_is_open_stops_its_write(path: str) -> No
         await root.api("delete", f"auth/unix/users/u{user.uid}")
         revision = root.api.store.revision
         with pytest.raises(errors.AccessDenied):
-            await file.flush(user.pid)
+            await file.commit()
+        with pytest.raises(errors.AccessDenied):  # a close does not use the error up
+            await file.sync(False)
         assert root.api.store.revision == revision
 
     as_root(main)

@@ -104,8 +104,7 @@ def test_nothing_is_stored_after_a_refused_change(path: str, refused: str) -> No
         for call in (lambda: file.write(0, b"end"), lambda: file.sync(False)):
             with pytest.raises(errors.TooLarge):
                 await call()
-        await file.flush(root.pid)
-        await root.read(path)
+        await file.commit()
         await file.release()
         assert root.api.store.revision == revision
 
@@ -247,15 +246,16 @@ def test_a_key_that_is_also_a_directory_is_created_by_its_value_file() -> None:
     as_root(main)
 
 
-def test_a_new_or_emptied_secret_reads_as_empty_before_its_release() -> None:
+def test_a_reader_neither_sees_nor_stores_a_draft() -> None:
     async def main(root: User) -> None:
         file = await root.open("secret/a", REPLACE)
         await file.write(0, b"x")
-        assert await root.read("secret/a") == b""
+        with pytest.raises(errors.NotFound):
+            await root.read("secret/a")
         await file.release()
         file = await root.open("secret/a", REPLACE)
         assert await root.read("secret/a") == b"x"
-        await file.flush(root.pid)
+        await file.commit()
         assert await root.read("secret/a") == b""
         await file.release()
         assert await root.names(".versions/secret/a") == ["1", "2"]

@@ -16,6 +16,7 @@ from aspenfs.features.secrets.tree.ssh import SshView
 from aspenfs.features.secrets.tree.transit import TransitView
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.vfs.tree import Attr, OpenFile, SetAttr, Usage
+from aspenfs.vfs.values.files import DraftFile
 from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.engines import run
 
@@ -79,9 +80,8 @@ class User:
     async def write(self, path: str, content: bytes = b"x", flags: int = REPLACE) -> None:
         file = await self.open(path, flags)
         try:
-            await file.flush(self.pid)  # a shell closes a copy of the descriptor first
             await file.write(0, content)
-            await file.flush(self.pid)
+            await (file.commit() if isinstance(file, DraftFile) else file.flush(self.pid))
         finally:
             await file.release()
 

@@ -87,6 +87,8 @@ class Locks:
         # Under a delegation these are the only copy.
         self._records: dict[int, tuple[int, bool, Table]] = volume.table("files.held locks", _decode_record)
         volume.delegations.holder.serve_locks(self)
+        # For `cluster/locks`: each returns the inode numbers of the locked files of another tree.
+        self.numberers: list[Callable[[set[int]], Awaitable[Mapping[int, int]]]] = []
 
     @property
     def _alone(self) -> bool:

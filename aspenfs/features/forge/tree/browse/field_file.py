@@ -19,6 +19,7 @@ from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, SetAttr
+from aspenfs.vfs.values.files import DraftFile
 
 _OWN: Final = "own"  # the key of an open file's base
 
@@ -81,8 +82,6 @@ class FieldFile(BrowseNode):
         return next((edit.base for edit in self.edits if edit.is_of(caller)), self.field.base())
 
     async def open(self, flags: int, caller: Caller) -> "OpenFieldFile":
-        for edit in list(self.edits):
-            await edit.settle()
         with self.view.recording_errors(caller.uid):
             if flags & os.O_ACCMODE != os.O_RDONLY:
                 self.field.check(self.view.who(caller))
@@ -119,8 +118,10 @@ class FieldFile(BrowseNode):
             await edit.release()
 
 
-class OpenFieldFile(LimitedBufferedFile):
+class OpenFieldFile(LimitedBufferedFile, DraftFile):
     """An open `FieldFile`, with a private copy of the text."""
+
+    explains_errors = True
 
     def __init__(self, file: FieldFile, flags: int, caller: Caller, bases: dict[Hashable, str]) -> None:
         field = file.field
@@ -170,9 +171,9 @@ class OpenFieldFile(LimitedBufferedFile):
         super().resize(size)
         self._only_appends = False
 
-    async def commit(self) -> None:
-        if self.buffer or self._file.field.may_be_empty:
-            await super().commit()
+    @property
+    def draft_size(self) -> int | None:
+        return super().draft_size if self.buffer or self._file.field.may_be_empty else None
 
     async def store(self, content: bytes) -> None:
         field = self._file.field
@@ -183,7 +184,7 @@ class OpenFieldFile(LimitedBufferedFile):
                     return await self._store_once(content)
                 except errors.Stale:
                     if not content and not field.read():
-                        return  # see `settle`
+                        return  # somebody else has emptied it too
                     if not self._only_appends:
                         raise
                     # `>>` relies on no former text, and a shell would drop the refusal.
@@ -198,24 +199,6 @@ class OpenFieldFile(LimitedBufferedFile):
         if text.strip() != self._line:  # a newline that comes by itself repeats no command
             self._bases[_OWN] = await field.store(self._who, text, self.base)
             self._line, self._stored_bytes = text.strip() if field.is_line else None, len(content)
-
-    async def flush(self, thread: int = 0) -> None:
-        """Commits the text on close(2), but only if it is not empty and the opening process closes it.
-
-        A shell closes a copy of the descriptor before it writes, and each child closes its own copy.
-        """
-        if self.buffer and same_process(thread, self._pid):
-            await self.commit()
-
-    async def settle(self) -> None:
-        """Commits an emptied text before the next open. `release` does that too, but close(2) does not wait
-        for it.
-        """
-        field = self._file.field
-        is_emptied = self.writes and self.buffer.is_whole and not self.buffer
-        if self._is_released and is_emptied and field.may_be_empty:
-            with suppress(errors.AspenError):  # Stale: `release` was faster
-                await field.store(self._who, "", self.base)
 
     async def release(self) -> None:
         self._is_released = True

@@ -1,0 +1,32 @@
+"""Finds the inode numbers of locked keys, for `cluster/locks`. A lock names only the creation of its key."""
+
+from collections.abc import Mapping, Set
+from typing import Final
+
+import trio
+
+from aspenfs.features.kv.tree import locks
+from aspenfs.features.kv.tree.inodes import FileInode, creation, number_of
+from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import prefix_end
+
+_KEYS_A_STEP: Final = 64
+
+
+async def inode_numbers(space: KeySpace, locked: Set[int]) -> Mapping[int, int]:
+    """Returns the number that `ls -i` shows for each of the `locked` files that is a key."""
+    if not (wanted := {number for number in locked if number & locks.KEYS}):
+        return {}
+    files = (one for one in space.inodes.by_ino.values() if isinstance(one, FileInode))
+    found, start = {one.locked_as: one.ino for one in files if one.locked_as in wanted}, KEYS
+    while len(found) < len(wanted) and (
+        page := space.store.range(start, prefix_end(KEYS), limit=_KEYS_A_STEP, keys_only=True)
+    ):
+        for key, record in page:
+            if (number := locks.KEYS | creation(record)) in wanted:
+                known = space.inodes.files.get(key)
+                found[number] = number_of(key, record) if known is None else known.ino
+        start = page[-1][0] + b"\0"
+        await trio.lowlevel.checkpoint()
+    return {number: space.mount.inode_of(ino) for number, ino in found.items()}

@@ -1,0 +1,146 @@
+"""Secrets and keys that are open for writing. Each has its own copy of the value, which is stored as a whole.
+
+The ledger must hold no value. So a handover passes the copies on by another way, and a crash loses them.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.vfs.buffer import Buffer
+from aspenfs.vfs.processes import same_process
+from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.files import DraftFile
+
+DRAFT: Final = "draft"  # describes a file that is open for writing, which a successor lacks after a crash
+
+
+class WrittenView(ABC):
+    """A view whose files are values that can be written."""
+
+    @abstractmethod
+    async def newest(self, name: str, /) -> int:
+        """Returns a number that rises with each version of a value; 0 if it has none."""
+
+    @abstractmethod
+    async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
+        """Stores a version, and returns its number. Raises Conflict unless `seen` is None or the newest."""
+
+    @abstractmethod
+    def check_write(self, who: Authorizer, name: str) -> None:
+        """Raises AccessDenied if the policies allow no write, whatever its content."""
+
+
+class Writing(NamedTuple):
+    """What an open file writes to, and for whom.
+
+    `seen` is the version from which its content was read: if another has been written since, storing raises
+    Conflict. `emptied_at` is the version at its truncation, until something is stored. `is_new` means that
+    the value does not exist yet.
+    """
+
+    mount: str
+    name: str
+    uid: int | None
+    pid: int
+    bytes_max: int
+    seen: int | None = None
+    emptied_at: int | None = None
+    is_new: bool = False
+
+
+class OpenWriters(list["SecretWriter"]):
+    """The open files of one tree, oldest first."""
+
+    def of(self, mount: str, name: str, who: Authorizer) -> list["SecretWriter"]:
+        return [one for one in self if one.writing[:3] == (mount, name, who.identity.uid)]
+
+
+Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
+
+
+class SecretWriter(DraftFile):
+    """A secret or key that is open for writing. `attach` must precede its use."""
+
+    _opener: Opener
+    _place: Any
+
+    def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
+        super().__init__(Buffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
+        self._writers, self.writing = writers, writing
+        writers.append(self)
+
+    def attach(self, place: Any, opener: Opener) -> "SecretWriter":
+        """Gives it the way to its view and to its user's policies, which may change while it is open."""
+        self._place, self._opener = place, opener
+        return self
+
+    async def check_write(self) -> None:
+        view, who = await self._opener()
+        view.check_write(who, self.writing.name)
+
+    async def store(self, content: bytes) -> None:
+        (view, who), writing = await self._opener(), self.writing
+        is_emptied = not content and writing.seen is None and writing.emptied_at is not None
+        if is_emptied and await view.newest(writing.name) != writing.emptied_at:
+            return  # the truncation came first
+        number = await view.store(who, writing.name, content, writing.seen)
+        self.writing = writing._replace(
+            seen=None if writing.seen is None else number, emptied_at=None, is_new=False
+        )
+
+    async def release(self) -> None:
+        try:
+            await self.commit()
+        finally:
+            self._writers.remove(self)
+
+    # --- takeover ---
+
+    def describe(self) -> str:
+        return DRAFT
+
+    def describe_privately(self) -> dict[str, Any]:
+        content = self.buffer.whole() if self.buffer.is_whole else None
+        return {
+            "place": self._place,
+            "writing": self.writing,
+            "content": content,
+            "changed": self._is_changed,
+        }
+
+    @classmethod
+    def adopt(cls, writers: OpenWriters, description: dict[str, Any]) -> "SecretWriter":
+        writer = cls(writers, Writing(*description["writing"]), description["content"] or b"")
+        writer._is_changed = description["changed"]
+        if description["content"] is None:
+            writer.buffer.refuse(errors.Lost("a write to this file has failed: write it again"))
+        return writer
+
+
+async def truncate(
+    view: WrittenView,
+    who: Authorizer,
+    writers: list[SecretWriter],
+    open_file: Callable[[], Awaitable[OpenFile]],
+    size: int,
+    stored_size: int | None,
+) -> None:
+    """Resizes the newest of `writers` that the calling process has opened. Without one, it stores a resized
+    version at once, unless the size is right: the daemon's successor repeats the request after a crash.
+    """
+    for writer in reversed(writers):
+        if same_process(writer.writing.pid, who.identity.pid or 0):
+            writer.resize(size)
+            return
+    file = await open_file()
+    assert isinstance(file, SecretWriter)
+    try:
+        if size != stored_size:
+            file.resize(size)
+            await view.store(who, file.writing.name, file.buffer.whole(), file.writing.seen)
+    finally:
+        file.discard()
+        await file.release()

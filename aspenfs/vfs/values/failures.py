@@ -1,0 +1,60 @@
+"""Remembers the drafts that were not stored, for fsync(2) and the status. Shells ignore close(2)."""
+
+import logging
+import os
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.limits import LOST_INODES_MAX
+from aspenfs.seams import Clock
+from aspenfs.vfs.ledger import Tables
+
+log = logging.getLogger(__name__)
+
+_WARNING_NS: Final = 3600 * 10**9
+NOT_STORED: Final = "a value that was written to this file has not been stored: write it again"
+
+
+class Failures:
+    """The failures of one mount. They are in the ledger, so the daemon's successor reports them too."""
+
+    def __init__(self, table: Tables, clock: Clock) -> None:
+        self._clock, self._facts = clock, table("values.failures")
+        self.inodes: dict[int, None] = table("values.failed")  # that no fsync(2) has reported
+
+    def note(self, inode: int) -> None:
+        self.inodes[inode] = None
+        if len(self.inodes) > LOST_INODES_MAX:
+            del self.inodes[next(iter(self.inodes))]
+
+    def publish(self, tree: str, label: str, uid: int, error: errors.AspenError) -> None:
+        """Shows a failure in the log and the status. Every user can read the status, so it gets no name.
+        The text of the error might quote a secret.
+        """
+        cause = f"{type(error).__name__}: {os.strerror(error.errno)}"
+        log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)
+        self._facts["last"] = self._clock.time_ns(), tree, uid, error.errno
+        self._facts.update({"count": self._facts.get("count", 0) + 1, "is unreported": True})
+
+    def check(self, inode: int) -> None:
+        if inode in self.inodes:
+            raise errors.Lost(NOT_STORED)
+
+    def raise_unreported(self) -> None:
+        """For `aspen sync`: raises Lost once after a failure."""
+        if self._facts.pop("is unreported", False):
+            raise errors.Lost("a key or secret was not stored at its close: `aspen status` has the cause")
+
+    def warnings(self) -> list[tuple[str, str]]:
+        """Returns a cause and advice, for an hour after a failure."""
+        if "last" not in self._facts or self._clock.time_ns() - self._facts["last"][0] > _WARNING_NS:
+            return []
+        time_ns, tree, uid, number = self._facts["last"]
+        ago_s = max(0, self._clock.time_ns() - time_ns) // 10**9
+        cause = (
+            f"storing a file of {tree}/ for uid {uid} failed after its last write, {ago_s} s ago: "
+            f"{os.strerror(number)} ({self._facts.get('count', 1)} in all)"
+        )
+        return [
+            (cause, "check it and write it again; daemon.log lists each; this warning ends after an hour")
+        ]

@@ -1,0 +1,93 @@
+"""The open files that a tree returns for a whole value. They load and store; the mount decides when."""
+
+from typing import Final, NamedTuple, Protocol
+
+from aspenfs import errors
+from aspenfs.vfs.buffer import BufferedFile
+from aspenfs.vfs.tree import OpenFile
+
+# Among the flags of an open with O_TRUNC: the caller keeps a draft, so the tree neither empties nor creates
+# the key yet. Linux does not use this bit, and a member of release 0.3.0 ignores it.
+O_DRAFT: Final = 1 << 30
+
+
+class Value(NamedTuple):
+    """The content of a file. `is_edit` means that its last change was a write in place."""
+
+    content: bytes
+    is_edit: bool = False
+
+
+class Draft(Protocol):
+    """The bytes that one open file will store as a whole."""
+
+    @property
+    def draft_size(self) -> int | None:
+        """The size of what `commit` would store, or None if there is nothing to store."""
+
+    async def read(self, offset: int, size: int) -> bytes: ...
+    async def write(self, offset: int, data: bytes) -> int: ...
+    async def truncate(self, size: int) -> None: ...
+    async def commit(self) -> None: ...
+    def discard(self) -> None: ...
+
+
+class ValueFile(OpenFile):
+    """An open file whose content is one value. If it is open for writing, it is a `KeyFile` or a `Draft`."""
+
+    explains_errors = False  # its tree has a file that says why a draft was refused; the status leaves it out
+    is_request = False  # fsync(2) does not store it, since more of it may follow
+
+    @property
+    def label(self) -> str:
+        """Its name for the log, if the log may have that."""
+        return ""
+
+    async def load(self) -> Value:
+        """Returns the value that this open file reads. For a `KeyFile` that is the newest one."""
+        raise NotImplementedError
+
+    async def check_write(self) -> None:
+        """Raises the error that storing would give now, as far as that is known without the content."""
+
+    def discard(self) -> None:
+        """Drops what it has not stored, so that `release` stores nothing."""
+
+
+class KeyFile(ValueFile):
+    """An open key. Its `write` is an edit in place, and the mount keeps its drafts (`key_draft.py`)."""
+
+    async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
+        """Stores a whole value as one revision. With `unless_since_ns`, an earlier mtime of the key, it does
+        nothing if the key has been replaced since.
+        """
+        raise NotImplementedError
+
+
+class DraftFile(BufferedFile, ValueFile):
+    """An open file with its own copy of a value, which is its `Draft`. A subclass implements `store`."""
+
+    @property
+    def draft_size(self) -> int | None:
+        return len(self.buffer) if self._is_changed and self.buffer.is_whole else None
+
+    async def load(self) -> Value:
+        return Value(self.buffer.read(0, len(self.buffer)))
+
+    async def truncate(self, size: int) -> None:
+        self.resize(size)
+
+    def discard(self) -> None:
+        self._is_changed = False
+
+    async def commit(self) -> None:
+        """After a failure the buffer refuses everything until it is emptied, so no fsync(2) succeeds."""
+        if self.draft_size is None:
+            return
+        try:
+            await super().commit()
+        except BaseException as error:
+            self._is_changed = True  # if it was cancelled, the daemon's successor stores it
+            if isinstance(error, errors.AspenError):
+                self.buffer.refuse(error)
+            raise

@@ -1,0 +1,230 @@
+"""A whole value as the kernel has it open: reading, and the claim on the inode. `writer.py` adds writing."""
+
+import os
+from functools import cached_property
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.values.descriptors import process_and_parent
+from aspenfs.vfs.values.files import KeyFile, ValueFile
+from aspenfs.vfs.values.kernel_view import CLAIM_NS, KernelView
+from aspenfs.vfs.values.reader import Reader
+from aspenfs.vfs.values.shared import Shared
+
+
+class ValueHandle(OpenFile):
+    """Stands between the kernel and a tree's open file, `target`. `thread` and `uid` are its opener's.
+
+    `reader` is None if it cannot read, or reads a copy of its own. `lock_owner` is None until it takes an
+    exclusive lock, and then the process whose close(2) ends that, or 0.
+    """
+
+    direct_io, keep_cache = True, False
+    writes = is_written = is_reused = False
+    claim_ends_ns = 0
+    reader: Reader | None = None
+    needs_quiet = False  # no invalidation may come during its claim (`KernelView.show`)
+    lock_owner: int | None = None
+
+    def __init__(
+        self,
+        shared: Shared,
+        view: "KernelView[ValueHandle]",
+        target: ValueFile,
+        flags: int,
+        thread: int,
+        uid: int,
+    ) -> None:
+        self.shared, self.view, self.target = shared, view, target
+        self.flags, self.thread, self.uid = flags, thread, uid
+        self.is_key = isinstance(target, KeyFile)
+
+    @cached_property
+    def process(self) -> int:
+        return process_and_parent(self.thread)[0]
+
+    @property
+    def draft_size(self) -> int | None:
+        return None
+
+    @property
+    def size(self) -> int | None:
+        """The size of its draft, or of the value that it keeps. None if it has the stored value's."""
+        reader = self.reader
+        if reader is None:
+            return None
+        if self.is_key and (reader.is_finished or reader.is_loose or (reader.uses_pages and not self.claims)):
+            return None
+        return reader.size
+
+    @property
+    def claims(self) -> bool:
+        return self.claim_ends_ns > self.shared.host.clock.monotonic_ns()
+
+    def end_claim(self) -> None:
+        self.claim_ends_ns = 0
+        self.view.changed()
+
+    def is_outdated(self, newest: bytes) -> bool:
+        """Whether it reads a value for which the pages of `newest` would be wrong."""
+        content = None if self.reader is None else self.reader.content
+        return content is not None and content is not newest and not newest.startswith(content)
+
+    # --- takeover ---
+
+    def describe(self) -> Any:
+        return self.target.describe()
+
+    def describe_privately(self) -> Any:
+        return self.target.describe_privately()
+
+    def record(self, *, in_full: bool = False) -> None:
+        """Writes its state into the ledger. `in_full` is for a handover, and includes a large value."""
+        reader = self.reader and self.reader.describe(is_key=self.is_key, in_full=in_full)
+        state = self.flags, self.thread, self.uid, self.lock_owner, reader, self._describe_writer()
+        self.shared.records[self.handle] = state
+
+    def _describe_writer(self) -> Any:
+        return None
+
+    # --- reading ---
+
+    async def read(self, offset: int, size: int) -> bytes:
+        reader, request = self.reader, self.request
+        if reader is None:
+            return await self.target.read(offset, size)
+        if not self.is_key:
+            data = await self.target.read(offset, size)
+        else:
+            if reader.is_loose or self.writes or not 0 < offset == reader.position < reader.size:
+                reader = await self._choose_value(reader, offset, request)
+            if reader.content is None and offset < reader.size:
+                raise errors.Lost(
+                    "the value that this file was reading is gone: read it again from its start"
+                )
+            data = (reader.content or b"")[offset : offset + size]
+        if reader.advance(offset, len(data), request):
+            self.record()
+            if reader.is_finished:
+                self.end_claim()
+        return data
+
+    async def _choose_value(self, reader: Reader, offset: int, request: int) -> Reader:
+        view = self.view
+        if not (offset or self.shared.host.sees_locks):
+            is_behind = reader.start < 0 and (await self.target.load()).content != reader.content
+            has_draft = len(view.handles) > 1 and view.may_have_unlocked_draft
+            if (is_behind or has_draft) and await view.notice_lock(self.thread):
+                self.loosen()
+        if reader.begins_again(offset, request):
+            self.end_claim()
+            await view.wait_for(lambda other: other.is_written)
+            content = view.share(self, (await self.target.load()).content)
+            reader = self.reader = Reader(content, len(content))
+        else:
+            await self.follow()
+        return reader
+
+    async def follow(self) -> None:
+        """Lets the reader of a key go on in the newest value, if that continues its own."""
+        if self.is_key and (reader := self.reader) is not None:
+            try:
+                newest, size = await self.target.load(), reader.size
+            except (errors.Stale, errors.Lost):  # the key is gone, and nothing continues it
+                return
+            reader.follow(newest, writes=self.writes)
+            if reader.size != size:
+                self.record()
+
+    async def read_pages(self, offset: int, size: int) -> bytes:
+        """Reads for the kernel's pages, which all open files of the inode share."""
+        view, content = self.view, (await self.target.load()).content
+        claimant = None if self.writes else view.claimant()
+        if self.reader is not None:
+            self.reader.uses_pages = True
+        if not self.is_key:
+            if view.handles[-1].is_outdated(content):  # programs then use read(2)
+                raise errors.InvalidArgument("the kernel's pages belong to another version of this file")
+        elif claimant and claimant.reader and claimant.reader.content not in (None, content):
+            content = claimant.reader.content or b""
+            if not view.has_old_pages:
+                view.has_old_pages = True
+                self.shared.host.tasks.spawn(self._drop_old_pages)
+        return content[offset : offset + size]
+
+    async def _drop_old_pages(self) -> None:
+        """Lets lasting mappings show the newest value, when the claims on an older one have ended."""
+        tasks = self.shared.host.tasks
+        await tasks.wait(tasks.event(), CLAIM_NS / 1e9)
+        self.view.has_old_pages = False
+        self.shared.inodes.coherence.inode_changed(self.view.inode, True)
+
+    async def seek(self, offset: int, whence: int) -> int | None:
+        if (size := self.size) is None:
+            return None
+        if offset >= size:
+            raise errors.NoDevice(f"the file ends at {size}")
+        return offset if whence == os.SEEK_DATA else size
+
+    # --- locks ---
+
+    def check_locks(self) -> None:
+        self.target.check_locks()
+
+    async def before_lock(self) -> None:
+        if not self.is_written:
+            self.end_claim()
+
+    def locked(self, owner: int) -> None:
+        """Records an exclusive lock; see `lock_owner`."""
+        self.lock_owner = owner
+        self.record()
+
+    def lock_granted(self) -> None:
+        self.target.lock_granted()
+        self.loosen()
+
+    def loosen(self) -> None:
+        """Makes the next read of a key take its newest value."""
+        if self.is_key and self.reader is not None and not self.reader.is_loose:
+            self.reader.is_loose = True
+            self.record()
+
+    async def before_unlock(self) -> None:
+        """Waits until what may have been written under its lock is stored."""
+        if self.lock_owner is not None:
+            await self._wait_for_writers()
+
+    # --- storing and ending ---
+
+    async def store_quietly(self) -> None:
+        """Stores its draft, for a call that cannot report the error. The writer and the status get that."""
+
+    async def wait_stored(self) -> None:
+        """Waits until what it has written to a key is stored, by its close or its timer."""
+
+    async def _wait_for_writers(self) -> None:
+        for handle in [one for one in self.view.handles if one.is_written]:
+            await handle.wait_stored()
+
+    async def close(self, thread: int, owner: int) -> None:
+        """Handles a FLUSH, before that ends the fcntl(2) locks of the process `owner`."""
+        await self.flush(thread)
+        for handle in [one for one in self.view.handles if one.lock_owner == owner]:
+            await handle.before_unlock()
+
+    async def flush(self, thread: int = 0) -> None:
+        await self.target.flush(thread)
+
+    async def sync(self, data_only: bool) -> None:
+        failures = self.shared.failures
+        await self._wait_for_writers()
+        await self.target.sync(data_only)
+        try:
+            failures.check(self.view.inode)
+        finally:
+            failures.inodes.pop(self.view.inode, None)
+
+    async def release(self) -> None:
+        await self.target.release()

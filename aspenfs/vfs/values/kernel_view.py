@@ -1,0 +1,232 @@
+"""Keeps the kernel's size and pages of an inode to one value at a time.
+
+read(2) needs neither, but sendfile(2) and mappings do, and all open files of an inode share them. So an open
+file has a *claim* on them for a moment, and a file with another value waits until that has ended.
+"""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+from aspenfs.kv.watch import Signal
+from aspenfs.vfs.tree import Attr, Invalidation
+from aspenfs.vfs.values.descriptors import Search
+from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared
+
+T = TypeVar("T")
+H = TypeVar("H", bound=OpenValue)
+
+CLAIM_NS: Final = 10**9
+WAIT_NS_MAX: Final = 2 * CLAIM_NS  # of one call, for all claims together
+_SEARCH_S: Final = 2.0
+
+
+class KernelView(Generic[H]):
+    """The open files of one inode, oldest first, and the calls that wait for their claims.
+
+    The kernel's size is at least `raised_to`. `access` is the mode and owner that it has last been allowed to
+    keep. `walkers` are the threads whose next GETATTR is for a path, since they have just looked it up.
+    """
+
+    raised_to = 0
+    access: tuple[int, int, int] | None = None
+    has_old_pages = _is_deferring = _is_showing = False
+    _signal: Signal | None = None
+
+    def __init__(self, inode: int, shared: Shared, now_ns: int) -> None:
+        self.inode, self._shared, self._host, self._since_ns = inode, shared, shared.host, now_ns
+        self.handles: list[H] = []
+        self.queue: list[object] = []
+        self.walkers: list[int] = []
+
+    # --- claims ---
+
+    def claimant(self) -> H | None:
+        """Returns the open file whose value the kernel shows, or None if it shows the stored value."""
+        now_ns, found = self._host.clock.monotonic_ns(), None
+        for handle in self.handles:
+            if handle.claim_ends_ns > now_ns and (found is None or not handle.writes or found.writes):
+                found = handle  # a writer may still be waiting for the readers
+        return found
+
+    def changed(self) -> None:
+        """Wakes the calls that wait."""
+        if self._is_deferring and not (self._is_showing or self.claimed_ns(_needs_quiet)):
+            self._is_deferring = False
+            self._shared.inodes.coherence.end_deferral(self.inode)
+        if self._signal is not None:
+            self._signal.set()
+            self._signal = None
+
+    async def wait_changed(self, timeout_ns: int = CLAIM_NS) -> None:
+        if self._signal is None:
+            self._signal = self._host.tasks.event()
+        await self._host.tasks.wait(self._signal, timeout_ns / 1e9)
+
+    def claimed_ns(self, counts: Callable[[H], object]) -> int:
+        """Returns for how long the open files that count will claim the inode at most."""
+        now_ns = self._host.clock.monotonic_ns()
+        return max(
+            (
+                one.claim_ends_ns - now_ns
+                for one in self.handles
+                if one.claim_ends_ns > now_ns and counts(one)
+            ),
+            default=0,
+        )
+
+    async def wait_for(self, counts: Callable[[H], object], end_ns: int = 0) -> bool:
+        """Waits for the claims that count, until `end_ns` at the latest. Returns whether it has waited."""
+        clock, has_waited = self._host.clock, False
+        end_ns = end_ns or clock.monotonic_ns() + WAIT_NS_MAX
+        while (left_ns := min(self.claimed_ns(counts), end_ns - clock.monotonic_ns())) > 0:
+            await self.wait_changed(left_ns)
+            has_waited = True
+        return has_waited
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Admits opens in their order, so that readers and writers cannot starve each other."""
+        self.queue.append(ticket := object())
+        try:
+            while self.queue[0] is not ticket:
+                await self.wait_changed()
+            yield
+        finally:
+            self.queue.remove(ticket)
+            self.changed()
+
+    async def wait_for_readers(self, thread: int, end_ns: int = 0) -> None:
+        if self.claimed_ns(_only_reads):
+            await self.notice_lock(thread, stores=False)
+            await self.wait_for(_only_reads, end_ns)
+
+    async def notice_lock(self, thread: int, *, stores: bool = True) -> bool:
+        """Returns whether a thread's process has a lock that the kernel keeps to itself, and makes up for the
+        requests that have not come: other readers may wait for it, and its last holder may have left a draft.
+        """
+        if self._host.sees_locks or not await self.search(lambda search: search.has_lock(thread)):
+            return False
+        for handle in list(self.handles):
+            if not handle.writes:
+                handle.end_claim()
+            elif stores and handle.is_key and handle.is_reused:
+                await handle.store_quietly()
+        return True
+
+    @property
+    def may_have_unlocked_draft(self) -> bool:
+        """Whether an unlock that the kernel has kept to itself may have left a draft; see `notice_lock`."""
+        return not self._host.sees_locks and any(one.is_reused for one in self.handles)
+
+    async def search(self, find: Callable[[Search], T]) -> T | None:
+        """Runs a search of /proc for the inode. Returns None if it has no answer."""
+        search = Search(self.inode, self._host.device())
+        try:
+            return await self._host.tasks.in_thread(lambda: find(search), _SEARCH_S)
+        except OSError:
+            return None
+
+    # --- values ---
+
+    def share(self, handle: H, content: bytes) -> bytes:
+        """Returns a value for a reader to keep: another reader's copy, if that is equal."""
+        if len(content) > SMALL_BYTES:
+            self._shared.reserve(handle, len(content))
+            for other in reversed(self.handles):
+                if other.reader is not None and other.reader.content == content:
+                    return other.reader.content
+        return content
+
+    async def store_drafts(self) -> None:
+        """Stores the drafts of a key before it is edited in place."""
+        for handle in [one for one in self.handles if one.is_key and one.draft_size is not None]:
+            await handle.store_quietly()
+
+    # --- the kernel's size and pages ---
+
+    def is_divided(self, stored_size: int) -> bool:
+        """Whether the stored size may be wrong for some open file."""
+        for handle in self.handles:
+            if handle.size not in (None, stored_size) or (handle.writes and handle.draft_size is not None):
+                return True
+        return self._is_deferring
+
+    def shown_size(self, stored_size: int) -> int:
+        """Returns the size that the kernel should have. A secret's last reader keeps it beyond its claim."""
+        shown = self.claimant() or next((one for one in reversed(self.handles) if not one.is_key), None)
+        return stored_size if shown is None or shown.size is None else shown.size
+
+    def has_access_of(self, attr: Attr) -> bool:
+        """Whether the kernel checks permissions by this mode and owner already."""
+        if self.access is None:  # it has had them for the first open
+            return self._host.clock.monotonic_ns() - self._since_ns < WAIT_NS_MAX
+        return self.access == (attr.mode, attr.uid, attr.gid)
+
+    def note_kept(self, attr: Attr) -> None:
+        """Records attributes that the kernel is about to keep."""
+        self.access = attr.mode, attr.uid, attr.gid
+        if attr.size != self.raised_to:
+            self.raised_to = 0
+
+    def resized(self) -> None:
+        """Records that the kernel is about to change its size by itself, after a write or a truncation."""
+        self.raised_to = 0
+        self._shared.sizes.note(self.inode, -1)
+
+    async def show(self, reader: H, content: bytes) -> None:
+        """Makes the kernel's size fit a new reader.
+
+        A size that is too large shrinks at the first short page, unless an invalidation overtakes that READ:
+        sendfile(2) would then add zeros. So invalidations wait for this reader's claim.
+        """
+        sizes, coherence, clock = self._shared.sizes, self._shared.inodes.coherence, self._host.clock
+        if sizes.is_certain(self.inode, len(content), clock.monotonic_ns()):
+            return
+        sizes.doubt(self.inode, len(content))
+        begins, self._is_deferring, self._is_showing = not self._is_deferring, True, True
+        try:
+            coherence.deferred.setdefault(self.inode, False)
+            await coherence.wait_invalidated(self.inode)
+            if begins or self.raised_to != len(content):
+                coherence.kernel.drop_attributes(self.inode)
+            if content and self.raised_to != len(content):
+                self.raised_to = len(content)
+                await coherence.kernel.extend(self.inode, content)
+        finally:
+            self._is_showing = False
+        reader.needs_quiet, reader.claim_ends_ns = True, clock.monotonic_ns() + CLAIM_NS
+        self._host.tasks.spawn(partial(self._notice_end, reader))
+
+    async def _notice_end(self, reader: H) -> None:
+        await self.wait_for(lambda one: one is reader)
+        self.changed()
+
+    async def wait_until_quiet_ends(self) -> None:
+        """Waits before the attributes are dropped; see `show`."""
+        await self.wait_for(_needs_quiet)
+
+    def draft_ended(self) -> None:
+        """Drops what the kernel and the clients have cached of the inode."""
+        inodes = self._shared.inodes
+        tree, ino = inodes.locate(self.inode)
+        if not self._is_deferring:
+            inodes.coherence.kernel.drop_attributes(self.inode)
+        inodes.fronts.invalidate(tree, Invalidation(ino, True))
+        self.drop_pages()
+
+    def drop_pages(self) -> None:
+        """Drops the pages that an open file may use. The next open does that anyway."""
+        inodes = self._shared.inodes
+        has_inherited = inodes.open_counts.get(self.inode, 0) > len(self.handles)  # from release 0.3.0
+        if has_inherited or any(one.reader and one.is_key for one in self.handles):
+            inodes.coherence.inode_changed(self.inode, True)
+
+
+def _only_reads(handle: OpenValue) -> bool:
+    return not handle.writes
+
+
+def _needs_quiet(handle: OpenValue) -> bool:
+    return handle.needs_quiet

@@ -1,0 +1,68 @@
+"""Decides which value an open file reads: the one that it has opened, until it begins again."""
+
+import hashlib
+from typing import Any, Final
+
+from aspenfs.vfs.values.files import Value
+
+_RECORDED_BYTES_MAX: Final = 4096  # of a key's value in the ledger; a larger one is there as its digest
+
+
+class Reader:
+    """The value of one open file, and the progress of its present pass over that.
+
+    `content` is None if only the previous daemon had it. `start` is the offset of the pass's first read, or
+    -1, and `request` the kernel's number for that read. `is_finished` means that the last byte was read, and
+    `has_met_end` that a read has returned nothing. If it `is_loose`, the next read begins a new pass.
+    """
+
+    start, position, request = -1, 0, 0
+    is_finished = has_met_end = is_loose = uses_pages = False
+    _digest = b""
+
+    def __init__(self, content: bytes | None, size: int) -> None:
+        self.content, self.size = content, size
+
+    def begins_again(self, offset: int, request: int) -> bool:
+        """Whether a read begins a new pass. A successor may get the first read of a pass a second time."""
+        if self.is_loose:
+            return True
+        is_at_start = not offset or offset == self.start < self.size
+        return is_at_start and self.start >= 0 and request != self.request
+
+    def follow(self, newest: Value, *, writes: bool) -> None:
+        """Goes on in the newest value of a key, if that continues this one or is an edit of it."""
+        content = newest.content
+        if content is self.content:
+            return
+        if self.content is None:
+            continues = hashlib.sha256(content[: self.size]).digest() == self._digest
+        else:
+            continues = content.startswith(self.content)
+        if continues or (newest.is_edit and (writes or self.has_met_end or len(content) == self.size)):
+            self.content, self.size, self._digest = content, len(content), b""
+
+    def advance(self, offset: int, count: int, request: int) -> bool:
+        """Records a read of `count` bytes. Returns whether it has begun or finished the pass."""
+        self.position, is_news = offset + count, False
+        if self.start < 0:
+            self.start, self.request, is_news = offset, request, True
+        if not count:
+            self.has_met_end = True
+        if self.position >= self.size and not self.is_finished:
+            self.is_finished = is_news = True
+        return is_news
+
+    def describe(self, *, is_key: bool, in_full: bool) -> tuple[Any, ...]:
+        """Returns a value for the ledger. Only that of a key says anything of the content but its size."""
+        content = self.content if is_key else None
+        if content is not None and self.size > _RECORDED_BYTES_MAX and not in_full:
+            self._digest = self._digest or hashlib.sha256(content).digest()
+            content = None
+        return content, self.size, self._digest, self.start, self.request, self.is_finished, self.is_loose
+
+    @classmethod
+    def adopt(cls, description: tuple[Any, ...]) -> "Reader":
+        reader = cls(*description[:2])
+        reader._digest, reader.start, reader.request, reader.is_finished, reader.is_loose = description[2:7]
+        return reader

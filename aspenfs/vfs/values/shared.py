@@ -1,0 +1,91 @@
+"""What all open values of a mount share: the ledger's tables, the kernel's sizes, and a bound on memory."""
+
+from typing import Any, Final, Protocol
+
+from aspenfs import errors
+from aspenfs.limits import KIB, MIB
+from aspenfs.seams import Clock
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.values.failures import Failures
+from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.reader import Reader
+
+USER_BYTES_MAX: Final = 256 * MIB  # of the large values and drafts that one user has open
+SMALL_BYTES: Final = 16 * KIB  # only the limit of open files bounds these
+_SIZES_MAX: Final = 1 << 16  # inodes; the next open of a forgotten one only costs more
+_CERTAIN_NS: Final = 10**9
+
+
+class OpenValue(Protocol):
+    """What others know of an open file. `ValueHandle` implements and describes it."""
+
+    uid: int
+    is_key: bool
+    writes: bool
+    is_written: bool
+    is_reused: bool
+    needs_quiet: bool
+    claim_ends_ns: int
+    reader: Reader | None
+
+    @property
+    def draft_size(self) -> int | None: ...
+    @property
+    def size(self) -> int | None: ...
+    def end_claim(self) -> None: ...
+    async def store_quietly(self) -> None: ...
+
+
+class KernelSizes:
+    """The sizes that the kernel was last given. It discards a reply that an invalidation has overtaken, so a
+    size is *certain* only when it has not changed for a while.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._sizes: dict[int, tuple[int, int]] = {}  # by inode: the size, and when it becomes certain
+
+    def note(self, inode: int, size: int) -> bool:
+        """Records a size, or -1 for one that the kernel has chosen. Returns whether it is certain."""
+        known = self._sizes.get(inode)
+        if known is None and len(self._sizes) >= _SIZES_MAX:
+            self._sizes.clear()
+        if known is None or known[0] != size:
+            known = self._sizes[inode] = size, self._clock.monotonic_ns() + _CERTAIN_NS if known else 0
+        return not known[1] or known[1] < self._clock.monotonic_ns()
+
+    def doubt(self, inode: int, size: int) -> None:
+        """Records the size that the kernel should have, and may not have yet."""
+        if inode not in self._sizes:
+            self.note(inode, -1)
+        self.note(inode, size)
+
+    def is_certain(self, inode: int, size: int, now_ns: int) -> bool:
+        known = self._sizes.get(inode)
+        return known is not None and known[0] == size and known[1] < now_ns
+
+
+class Shared:
+    def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
+        self.inodes, self.host = inodes, host
+        self.failures, self.sizes = Failures(inodes.table, host.clock), KernelSizes(host.clock)
+        self.records: dict[int, Any] = inodes.table("values.handles")  # see `ValueHandle.record`
+        self.drafts: dict[tuple[int, int], Any] = inodes.table("values.drafts")  # see `KeyDraft`
+        self.large: dict[int, set[OpenValue]] = {}  # by uid
+
+    async def check_store(self) -> None:
+        """Raises NoQuorum or NoSpace if this member could not store a value now."""
+        if self.host.check_store is not None:
+            await self.host.check_store()
+
+    def reserve(self, handle: OpenValue, size: int) -> None:
+        """Raises TooManyFiles if an open file would keep one large value too many for its user."""
+        if size > SMALL_BYTES:
+            large = self.large.setdefault(handle.uid, set())
+            if len(large) * MIB >= USER_BYTES_MAX:
+                kept = {id(one.reader.content): one.reader.size for one in large if one.reader}
+                if sum(kept.values()) + sum(one.draft_size or 0 for one in large) + size > USER_BYTES_MAX:
+                    raise errors.TooManyFiles(
+                        f"a user has at most {USER_BYTES_MAX // MIB} MiB of values open"
+                    )
+            large.add(handle)

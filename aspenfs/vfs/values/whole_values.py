@@ -1,0 +1,303 @@
+"""The whole values that one kernel has open: opening and releasing them, and their attributes."""
+
+import os
+import stat
+from itertools import chain
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, request_of
+from aspenfs.vfs.values.descriptors import process_and_parent
+from aspenfs.vfs.values.files import O_DRAFT, ValueFile
+from aspenfs.vfs.values.handle import ValueHandle
+from aspenfs.vfs.values.host import ValueHost
+from aspenfs.vfs.values.kernel_view import CLAIM_NS, WAIT_NS_MAX, KernelView
+from aspenfs.vfs.values.reader import Reader
+from aspenfs.vfs.values.shared import Shared
+from aspenfs.vfs.values.writer import WriterHandle
+
+_WALKERS_MAX: Final = 64  # of one inode
+
+
+class WholeValues:
+    """The open values of a mount. Inode numbers are the kernel's."""
+
+    def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
+        self.inodes, self.host, self._coherence = inodes, host, inodes.coherence
+        self.views: dict[int, KernelView[ValueHandle]] = {}
+        self.writers: set[WriterHandle] = set()
+        self.storing_late: set[WriterHandle] = set()  # at their RELEASE, for which close(2) does not wait
+        self.shared = shared = Shared(inodes, host)
+        self.failures, self._sizes, self._records = shared.failures, shared.sizes, shared.records
+
+    # --- opening ---
+
+    async def before_open(self, tree: Tree, flags: int) -> int:
+        """Returns the flags for the tree. It waits for the drafts that are stored after their close(2)."""
+        for writer in list(self.storing_late):
+            if self.inodes.locate(writer.view.inode)[0] is tree:
+                await writer.store_quietly()
+        if not (tree.has_keys and flags & os.O_TRUNC and flags & os.O_ACCMODE):
+            return flags
+        await self.shared.check_store()
+        return flags | O_DRAFT
+
+    async def open(self, inode: int, target: ValueFile, flags: int, caller: Caller) -> ValueHandle:
+        """Returns the kernel's open file for a tree's, which has its handle. Releases that on failure."""
+        now_ns = self.host.clock.monotonic_ns()
+        try:
+            content = b"" if flags & os.O_ACCMODE else (await target.load()).content
+            is_first = inode not in self.views
+            handle = self._new_handle(inode, target, flags, caller.pid, caller.uid, now_ns)
+            view = handle.view
+            try:
+                if is_first and not handle.writes and self._sizes.is_certain(inode, len(content), now_ns):
+                    self._add_reader(handle, content, now_ns)
+                else:
+                    async with view.turn():
+                        if isinstance(handle, WriterHandle):
+                            await self._open_writer(handle, request_of(caller), now_ns + WAIT_NS_MAX)
+                        else:
+                            await self._open_reader(handle, now_ns + WAIT_NS_MAX)
+            except errors.AspenError:
+                self._remove(handle)
+                raise
+        except errors.AspenError:
+            target.discard()
+            await target.release()
+            raise
+        handle.record()
+        return handle
+
+    def _new_handle(
+        self, inode: int, target: ValueFile, flags: int, thread: int, uid: int, now_ns: int
+    ) -> ValueHandle:
+        if (view := self.views.get(inode)) is None:
+            view = self.views[inode] = KernelView(inode, self.shared, now_ns)
+        elif thread in view.walkers:
+            view.walkers.remove(thread)
+        handle = (WriterHandle if flags & os.O_ACCMODE else ValueHandle)(
+            self.shared, view, target, flags, thread, uid
+        )
+        handle.handle = target.handle
+        return handle
+
+    def _add_reader(self, handle: ValueHandle, content: bytes, now_ns: int) -> None:
+        handle.reader = Reader(handle.view.share(handle, content), len(content))
+        handle.claim_ends_ns = now_ns + CLAIM_NS if content and not handle.writes else 0
+        handle.view.handles.append(handle)
+
+    async def _open_reader(self, handle: ValueHandle, end_ns: int) -> None:
+        view, clock = handle.view, self.host.clock
+
+        def is_in_the_way(other: ValueHandle) -> bool:
+            return other.writes or other.is_outdated(content)
+
+        content = (await handle.target.load()).content
+        may_be_locked = view.claimed_ns(is_in_the_way) or view.may_have_unlocked_draft
+        if may_be_locked and await view.notice_lock(handle.thread):
+            content = (await handle.target.load()).content
+        while await view.wait_for(is_in_the_way, end_ns):
+            content = (await handle.target.load()).content
+        self._add_reader(handle, content, clock.monotonic_ns())
+        await view.show(handle, content)
+
+    async def _open_writer(self, handle: WriterHandle, request: int, end_ns: int) -> None:
+        view, flags, mtime_ns = handle.view, handle.flags, 0
+        if any(other.writes for other in view.handles):
+            found = await view.search(lambda search: list(search.descriptors(handle.process)))
+            handle.earlier = [one.number for one in found or () if one.flags & os.O_ACCMODE]
+            if view.may_have_unlocked_draft:
+                await view.notice_lock(handle.thread)
+        if flags & os.O_TRUNC:
+            if handle.is_key:
+                tree, ino = self.inodes.locate(view.inode)
+                mtime_ns = (await tree.getattr(ino)).mtime_ns
+            else:
+                await self.shared.check_store()
+            await view.wait_for_readers(handle.thread, end_ns)
+        elif handle.is_key:
+            await view.wait_for(lambda other: other.is_written, end_ns)
+        if handle.is_key and flags & os.O_ACCMODE == os.O_RDWR:
+            tree = self.inodes.locate(view.inode)[0]
+            handle.direct_io = self.host.maps_direct_io or self._coherence.bypasses_page_cache(tree)
+            self._add_reader(handle, b"" if flags & os.O_TRUNC else (await handle.target.load()).content, 0)
+        else:
+            view.handles.append(handle)
+        self.writers.add(handle)
+        handle.may_begin = bool(flags & os.O_EXCL)
+        if flags & os.O_TRUNC and not (handle.may_begin and handle.is_key):
+            handle.emptied(request, mtime_ns)
+
+    async def release(self, handle: ValueHandle) -> None:
+        """Stores what is left. Call it while the ledger has the open file, and before its locks are freed."""
+        if isinstance(handle, WriterHandle):
+            self.storing_late.add(handle)
+            await handle.finish()
+        if handle.lock_owner is not None:
+            await handle.before_unlock()
+        self._remove(handle)
+
+    def _remove(self, handle: ValueHandle) -> None:
+        view = handle.view
+        if handle in view.handles:
+            view.handles.remove(handle)
+        view.changed()
+        if not (view.handles or view.queue):
+            del self.views[view.inode]
+        self._records.pop(handle.handle, None)
+        if isinstance(handle, WriterHandle):
+            self.writers.discard(handle)
+            self.storing_late.discard(handle)
+        if handle.uid in self.shared.large:
+            self.shared.large[handle.uid].discard(handle)
+
+    # --- attributes ---
+
+    def for_kernel(
+        self, inode: int, timeouts: CacheTimeouts, attr: Attr, walker: int = 0
+    ) -> tuple[CacheTimeouts, Attr]:
+        """Returns the timeouts and attributes for a reply that the kernel keeps. No program gets its size,
+        unless that is right for all. `walker` is the thread of a LOOKUP.
+        """
+        if not stat.S_ISREG(attr.mode):
+            return timeouts, attr
+        if (view := self.views.get(inode)) is not None:
+            if view.is_divided(attr.size):
+                timeouts, attr = UNCACHED, _with_size(attr, view.shown_size(attr.size))
+                if walker and walker not in view.walkers:
+                    view.walkers = [*view.walkers[1 - _WALKERS_MAX :], walker]
+            view.note_kept(attr)
+        # While the kernel applies a new size, fstat(2) on another CPU can take the old one for valid.
+        return timeouts if self._sizes.note(inode, attr.size) else timeouts._replace(attr_timeout_s=0.0), attr
+
+    async def for_caller(
+        self, inode: int, timeouts: CacheTimeouts, attr: Attr, thread: int, file: OpenFile | None
+    ) -> tuple[CacheTimeouts, Attr]:
+        """Returns the reply to a GETATTR, with the size of the value that the caller has open. It comes with
+        a `file` only if the kernel needs the size itself, as for SEEK_END.
+        """
+        view = self.views.get(inode)
+        if view is None or not view.is_divided(attr.size):
+            return self.for_kernel(inode, timeouts, attr)
+        if file is not None:
+            own = [file]
+        elif all(one.size in (None, attr.size) and not one.writes for one in view.handles):
+            own, view.walkers = [], [one for one in view.walkers if one != thread]
+        else:
+            own = [*await self._handles_of(view, thread)]
+            if not (own or attr.size):  # for `test -s` of a new pid file; an open will wait for its draft
+                own = [one for one in view.handles if one.is_key and one.is_written]
+        sizes = []
+        for handle in own:
+            if isinstance(handle, ValueHandle):
+                await handle.follow()
+                sizes += [] if handle.size is None else [handle.size]
+            if isinstance(handle, WriterHandle) and handle.thread == thread:
+                handle.end_truncation()
+        # With several files open, a size that is too large gives a short read, and no value that is cut.
+        size = max(sizes, default=attr.size)
+        if size != view.shown_size(attr.size):
+            await view.wait_until_quiet_ends()
+        view = self.views.get(inode, view)  # all files may have been closed meanwhile, and others opened
+        shown, attr = view.shown_size(attr.size), _with_size(attr, size)
+        if file is None and attr.size != shown and view.has_access_of(attr):
+            self._coherence.kernel.drop_attributes(inode)  # so the kernel passes the reply on, and forgets it
+        else:
+            view.note_kept(attr)
+            self._sizes.note(inode, attr.size)
+        return UNCACHED, attr
+
+    async def _handles_of(self, view: KernelView[ValueHandle], thread: int) -> list[ValueHandle]:
+        """Returns the open files that a thread's GETATTR may be about. fstat(2) sends no handle."""
+        process, sized = process_and_parent(thread)[0], [one for one in view.handles if one.size is not None]
+        if is_by_path := thread in view.walkers:
+            view.walkers.remove(thread)
+            sized = [one for one in sized if one.draft_size is not None]
+        own = [one for one in sized if one.process == process]
+        if not (own or is_by_path or any(one.process == process for one in view.handles)):
+            inherited = await view.search(lambda search: list(search.descriptors(process)))
+            modes = {one.flags & os.O_ACCMODE for one in inherited or ()}
+            own = [one for one in sized if one.flags & os.O_ACCMODE in modes]
+        return [one for one in own if one.writes or not (one.reader and one.reader.is_finished)] or own
+
+    # --- other calls on an open value ---
+
+    def _writers_of(self, inode: int) -> list[WriterHandle]:
+        view = self.views.get(inode)
+        return [one for one in view.handles if isinstance(one, WriterHandle)] if view else []
+
+    async def before_setattr(self, inode: int, wanted: SetAttr, thread: int) -> None:
+        """Stores the caller's drafts of a key, since new times or a new mode are meant for the new value."""
+        view, sets_time = self.views[inode], wanted.mtime_ns is not None
+        if wanted.size is not None:
+            await view.store_drafts()
+            await view.wait_for_readers(thread)
+        for writer in self._writers_of(inode):
+            is_due = writer.is_key and (writer.is_written or (sets_time and writer.draft_size is not None))
+            if is_due and writer.process == process_and_parent(thread)[0]:
+                await writer.store()
+
+    def has_unstored(self, tree: Tree) -> bool:
+        """Whether a rename in this tree needs `before_rename`."""
+        written = (writer.view.inode for writer in self.writers if writer.is_written)
+        inodes = chain(written, self.failures.inodes) if tree.has_values else ()
+        return any(self.inodes.locate(inode)[0] is tree for inode in inodes)
+
+    async def before_rename(self, inode: int) -> None:
+        """Stores the drafts of a file. Raises if one has failed, so that it replaces no good value."""
+        for writer in self._writers_of(inode):
+            if writer.is_written:
+                await writer.store()
+        self.failures.check(inode)
+
+    async def sync(self) -> None:
+        for writer in list(self.writers):
+            await writer.wait_stored()
+
+    # --- takeover ---
+
+    def reopen(self, inode: int, target: OpenFile) -> OpenFile:
+        """Returns the kernel's open file for one that a tree has reopened. Release 0.3.0 kept no drafts and
+        no values of keys, so its files go on as they were opened.
+        """
+        if (record := self._records.get(target.handle)) is None:
+            return target
+        flags, thread, uid, lock_owner, reader, writer = record[:6]
+        if not isinstance(target, ValueFile):
+            del self._records[target.handle]
+            if writer is not None and writer[0]:
+                self.failures.note(inode)
+                cause = errors.Lost("it was in the memory of the previous daemon")
+                self.failures.publish(self.inodes.locate(inode)[0].name, "", uid, cause)
+            return target
+        now_ns = self.host.clock.monotonic_ns()
+        handle = self._new_handle(inode, target, flags, thread, uid, now_ns)
+        handle.direct_io, handle.lock_owner = target.direct_io, lock_owner
+        handle.reader = reader and Reader.adopt(reader)
+        handle.view.handles.append(handle)
+        if isinstance(handle, WriterHandle):
+            self.writers.add(handle)
+            handle.adopt(writer)
+        elif handle.reader and not (handle.reader.is_finished or handle.reader.is_loose):
+            handle.claim_ends_ns = now_ns + WAIT_NS_MAX
+        return handle
+
+    def drop_unused_records(self) -> None:
+        """Ends a takeover. A crash may have left records of files that are not open, or of a stored draft."""
+        for fh in [fh for fh in self._records if fh not in self.inodes.handle_records]:
+            del self._records[fh]
+        drafting = {one.handle for one in self.writers if one.draft_size is not None}
+        for key in [key for key in self.shared.drafts if key[0] not in drafting]:
+            del self.shared.drafts[key]
+
+    def hand_over(self) -> None:
+        for view in self.views.values():
+            for handle in view.handles:
+                handle.record(in_full=True)
+
+
+def _with_size(attr: Attr, size: int) -> Attr:
+    return attr._replace(size=size, blocks=(size + 511) >> 9)

@@ -1,0 +1,332 @@
+"""A whole value that is open for writing: when its draft begins, and when it is stored or dropped."""
+
+import os
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
+from functools import cached_property, partial
+from typing import Any, Final, cast
+
+from aspenfs import errors
+from aspenfs.kv.watch import Signal
+from aspenfs.vfs.tree import Caller, request_of
+from aspenfs.vfs.values.descriptors import Search, is_being_killed, process_and_parent
+from aspenfs.vfs.values.failures import NOT_STORED
+from aspenfs.vfs.values.files import Draft, KeyFile
+from aspenfs.vfs.values.handle import ValueHandle
+from aspenfs.vfs.values.kernel_view import CLAIM_NS, WAIT_NS_MAX
+from aspenfs.vfs.values.key_draft import KeyDraft
+
+_TIMER_STEPS, _TIMER_STEP_S = 10, 0.1  # a daemon that stalls uses up only one step
+_AUTHORS_MAX: Final = 64  # the latest processes that have written a draft
+
+
+class WriterHandle(ValueHandle):
+    """An open file for writing.
+
+    `is_written` means that its draft is more than a truncation, and is to be stored. `may_begin` means that
+    the key has just been made or emptied, so that a write at its start begins a draft. `is_reused` means that
+    ftruncate(2) has begun the draft. `earlier` are the descriptors of the inode that its opener had before.
+    After an `_error` it stores nothing until it is emptied.
+    """
+
+    writes = needs_flush = True
+    may_begin = False
+    _ended_count = 0  # of its drafts
+    earlier: Collection[str] = ()
+    writing_thread = 0  # of the last write; the mount sets it
+    _authors: tuple[int, ...] = ()
+    _last_thread = 0
+    _is_killed = _is_busy = False
+    _error: errors.AspenError | None = None
+    _timer: Signal | None = None
+
+    @cached_property
+    def _draft(self) -> Draft:
+        target = self.target
+        return KeyDraft(target, self.shared.drafts) if isinstance(target, KeyFile) else cast(Draft, target)
+
+    @property
+    def draft_size(self) -> int | None:
+        return self._draft.draft_size
+
+    @property
+    def size(self) -> int | None:
+        size = self._draft.draft_size
+        return super().size if size is None else size
+
+    @asynccontextmanager
+    async def _alone(self) -> AsyncIterator[None]:
+        """Keeps other calls and the timer from the draft, and then records the state."""
+        while self._is_busy:
+            await self.view.wait_changed()
+        self._is_busy, before = True, self._describe_writer()
+        try:
+            yield
+        finally:
+            self._is_busy = False
+            if self.is_written and self.draft_size is None:  # its tree has stored or refused it
+                self._end_draft()
+            if self._describe_writer() != before and self.handle in self.shared.records:
+                self.record()
+            self.view.changed()
+
+    # --- takeover ---
+
+    def _describe_writer(self) -> Any:
+        flags = self.is_written, self.may_begin, self.is_reused, self._is_killed, self._error is not None
+        return self.draft_size is not None, self.process, self._authors, tuple(self.earlier), flags
+
+    def adopt(self, description: Any) -> None:
+        self.process, self._authors, self.earlier, flags = description[1:5]
+        self.may_begin, self.is_reused, self._is_killed, has_failed = flags[1:5]
+        if has_failed:
+            self._fail(errors.Lost(NOT_STORED))
+        elif self.draft_size is not None and (flags[0] or self.draft_size) and not self._is_killed:
+            self._mark_written()
+
+    # --- reading ---
+
+    async def read(self, offset: int, size: int) -> bytes:
+        if self.draft_size is not None:
+            return await self._draft.read(offset, size)
+        data = await super().read(offset, size)
+        self.may_begin &= not data
+        return data
+
+    async def read_pages(self, offset: int, size: int) -> bytes:
+        if self.draft_size is not None or not self.is_key:
+            return await self._draft.read(offset, size)
+        data = await super().read_pages(offset, size)
+        self.may_begin &= not data
+        return data
+
+    # --- writing ---
+
+    def emptied(self, request: int, mtime_ns: int) -> None:
+        """Begins an empty draft. The kernel is about to set its size to 0, so readers must wait for that."""
+        if isinstance(self._draft, KeyDraft):
+            self.target.request = request
+            self._draft.begin(mtime_ns)
+        self.is_written = self._is_killed = False
+        self._error, self.claim_ends_ns = None, self.shared.host.clock.monotonic_ns() + CLAIM_NS
+        self.view.resized()
+
+    def end_truncation(self) -> None:
+        """Lets readers go on with the old value, if there is one, since the truncating call has returned."""
+        if not (self.is_written or self._is_busy or self.flags & os.O_CREAT):  # only a CREATE has that flag
+            self.end_claim()
+
+    async def truncate(self, size: int, caller: Caller) -> bool:
+        """Implements ftruncate(2). Returns False, and does nothing, if that is an edit in place."""
+        thread, request = caller.pid, request_of(caller)
+        if not size and self.view.may_have_unlocked_draft:
+            await self.view.notice_lock(thread)
+        async with self._alone():
+            if size and self._error is not None:
+                raise self._error.with_traceback(None)
+            if size and self.is_key and self.draft_size is None:
+                self.may_begin = False
+                return False
+            async with self._changing_draft(thread, size):
+                tree, ino = self.shared.inodes.locate(self.view.inode)
+                self.target.request = request
+                if size or not self.is_key:
+                    await self._draft.truncate(size)
+                mtime_ns = (await tree.getattr(ino)).mtime_ns if self.is_key else 0
+            if not size:
+                self.is_reused = True
+                self.emptied(request, mtime_ns)
+        return True
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        target, request, appends = self.target, self.request, self.appends and not mapped
+        thread = 0 if mapped else self.writing_thread
+        async with self._alone():
+            if self._error is not None:
+                raise self._error.with_traceback(None)
+            begins, self.may_begin = self.may_begin and not (offset or appends or mapped), False
+            if begins or self.draft_size is not None or not self.is_key:
+                offset = self.draft_size or 0 if appends and self.is_key else offset
+                async with self._changing_draft(thread, offset + len(data)):
+                    target.request, target.appends = request, appends
+                    return await self._draft.write(offset, data)
+        await self.view.store_drafts()
+        target.request, target.appends = request, appends
+        try:
+            return await target.write(offset, data, mapped, unprivileged)
+        finally:
+            self.loosen()
+            self.view.resized()
+            if self.direct_io and not mapped:
+                self.view.drop_pages()
+
+    @asynccontextmanager
+    async def _changing_draft(self, thread: int, size: int) -> AsyncIterator[None]:
+        """Surrounds a change of the draft. It first raises the errors that close(2) would have, since shells
+        ignore those. After an error the draft has a gap, and is dropped.
+        """
+        shared = self.shared
+        try:
+            self.target.check_locks()
+            await shared.check_store()
+            await self.target.check_write()
+            shared.reserve(self, size)
+            if not self.is_written:
+                self.claim_ends_ns = shared.host.clock.monotonic_ns() + WAIT_NS_MAX
+                await self.view.wait_for_readers(thread)
+        except errors.AspenError as error:
+            self._fail(error)
+            raise
+        try:
+            yield
+        except errors.AspenError as error:
+            # A `Buffer` has its own rule for a refusal.
+            if self.is_key or (self.draft_size is not None and not isinstance(error, errors.TooLarge)):
+                self._fail(error)
+            self.end_claim()
+            raise
+        self._note_author(thread)
+        self.view.resized()
+        if size and not self.is_written:
+            self._mark_written()
+
+    def _note_author(self, thread: int) -> None:
+        """Records a process that writes, and the script that may have started it."""
+        if thread not in (0, self.thread, self._last_thread):
+            self._last_thread, (process, parent) = thread, process_and_parent(thread)
+            if process not in (0, self.process):
+                family = (process, parent) if parent > 1 else (process,)
+                self._authors = tuple(dict.fromkeys((*family, *self._authors)))[:_AUTHORS_MAX]
+
+    def _mark_written(self) -> None:
+        host = self.shared.host
+        self.is_written, self._is_killed = True, False
+        self.claim_ends_ns = host.clock.monotonic_ns() + (2 * WAIT_NS_MAX if self.is_key else CLAIM_NS)
+        if self.is_key and self._timer is None:
+            self._timer = host.tasks.event()
+            host.tasks.spawn(partial(self._store_later, self._timer))
+
+    # --- storing ---
+
+    async def _store_later(self, timer: Signal) -> None:
+        """Stores a key that stays open, as a log does. Time that its writer waits for us is left out."""
+        host, steps_left = self.shared.host, _TIMER_STEPS
+        while timer is self._timer:
+            await host.tasks.wait(timer, _TIMER_STEP_S)
+            if timer is self._timer and self.is_written and not (self._is_busy or host.is_stopping()):
+                steps_left -= 1
+                if steps_left <= 0:
+                    await self.store_quietly()
+
+    async def store(self) -> None:
+        """Stores the draft, if there is one. Later writes to a key are edits in place."""
+        async with self._alone():
+            await self._store()
+
+    async def store_quietly(self) -> None:
+        with suppress(errors.AspenError):
+            await self.store()
+
+    async def wait_stored(self) -> None:
+        count = self._ended_count
+        while self.is_key and self.is_written and self._ended_count == count:
+            await (self.store_quietly() if self.shared.host.is_stopping() else self.view.wait_changed())
+
+    async def _store(self, *, is_heard: bool = False) -> None:
+        """`is_heard` means that the caller's error reaches a program that asks for it."""
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+        if (size := self.draft_size) is None or self._is_killed:
+            return
+        shared, inode = self.shared, self.view.inode
+        try:
+            await self._draft.commit()
+        except errors.AspenError as error:
+            self._fail(error)
+            if not is_heard:
+                shared.failures.note(inode)
+                if not self.target.explains_errors:
+                    shared.failures.publish(
+                        shared.inodes.locate(inode)[0].name, self.target.label, self.uid, error
+                    )
+            raise
+        else:
+            shared.failures.inodes.pop(inode, None)
+            self.may_begin = not size
+            self._end_draft()
+        finally:
+            self.view.draft_ended()
+
+    def _fail(self, error: errors.AspenError) -> None:
+        self._error = error
+        self.record()  # first: after a crash, later writes must not count as edits of the old value
+        self._draft.discard()
+        self._end_draft()
+
+    def _end_draft(self) -> None:
+        self.is_written = self.is_reused = False
+        self._ended_count += 1
+        if self._timer is not None:
+            self._timer.set()
+            self._timer = None
+        self.loosen()
+        self.end_claim()
+
+    async def flush(self, thread: int = 0) -> None:
+        self.end_truncation()
+        async with self._alone():
+            if self._error is not None or (self.draft_size is not None and await self._is_last_close(thread)):
+                await self._store()
+        await self.target.flush(thread)
+
+    async def _is_last_close(self, thread: int) -> bool:
+        """Whether no descriptor is left that could add to the draft. It also notices a killed writer."""
+        process = self.process if thread == self.thread else process_and_parent(thread)[0]
+        known = self.process, *self._authors
+        if (process in known or not self.is_written) and is_being_killed(thread):
+            self._is_killed = True  # until another process goes on writing
+            self._end_draft()
+        if self._is_killed:
+            return False
+        is_held = None
+        if process and self.process:
+            holders = list(dict.fromkeys((self.process, process, *known)))
+            find = partial(
+                Search.is_held, processes=holders, ignored=self.earlier, is_written=self.is_written
+            )
+            is_held = await self.view.search(find)
+        siblings = sum(one.writes and one.process == self.process for one in self.view.handles) - 1
+        if is_held is None or (is_held and siblings > len(self.earlier)):
+            # /proc does not tell. A shell closes a copy before it writes, and each child closes its own.
+            return self.is_written and process == self.process
+        return not is_held
+
+    async def sync(self, data_only: bool) -> None:
+        async with self._alone():
+            self._is_killed, has_draft = False, self.draft_size is not None
+            if self._error is not None:
+                self.shared.failures.inodes.pop(self.view.inode, None)
+            if self._error is not None or not self.target.is_request:
+                await self._store(is_heard=True)
+        await (self.target.sync(data_only) if has_draft else super().sync(data_only))
+
+    async def before_lock(self) -> None:
+        if self.is_key and self.is_written:
+            await self.store()
+        await super().before_lock()
+
+    async def before_unlock(self) -> None:
+        if self.is_key and (self.is_written or self.is_reused):
+            await self.store_quietly()
+        await super().before_unlock()
+
+    async def finish(self) -> None:
+        """Ends the draft at RELEASE, if no FLUSH was recognised as the last."""
+        if self.draft_size is not None or self._is_busy:
+            await self.store_quietly()
+        if self._is_killed or self._error is not None:
+            self._draft.discard()
+            self.view.draft_ended()
+        self._end_draft()

@@ -1,0 +1,452 @@
+"""Keys and secrets as whole values, judged by real programs: on a member, its client, and a node alone."""
+
+import errno
+import fcntl
+import itertools
+import json
+import mmap
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+import pytest
+
+from aspenfs.client import Client, Op
+from aspenfs.kv.levels import SHARED_VALUES
+from tests.mount import whole_readers
+from tests.mount.clients import open_secrets
+from tests.mount.fleets import Fleet, exporting_cluster
+from tests.mount.mounting import Mount, wait_for
+from tests.mount.posix.calls import error
+from tests.sizes import cases, long_only, sized
+
+OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
+BIG = "".join(f"{number}\n" for number in range(100_000, 120_000)).encode()
+REPLACE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+NOBODY = 65534
+PYTHON = "/usr/bin/python3 -S -c"
+VIM = "vim -u NONE -i NONE -N -n -es -c 'set backupskip= backupdir=. backupcopy=yes' -c s/old/a/ -c wq $f"
+# Each command, and the values that it has stored when it returns. With `# new` the file does not exist.
+SHELL_COMMANDS = {
+    "echo a > $f": [A],
+    'x=$(cat ab); echo "$x" > $f': [AB],
+    r"printf '%s\n' a b > $f": [AB],
+    "cat big > $f": [BIG],
+    "{ /bin/echo a; /bin/echo b; } > $f": [AB],
+    "{ echo a; echo x >&2; sleep .01; echo b; } > $f": [AB],
+    "(echo a; /bin/echo b) > $f 2>&1": [AB],
+    "cat big | grep . > $f": [BIG],
+    ": > $f": [b""],
+    "exec 3>$f; echo a >&3; echo b >&3; exec 3>&-": [AB],
+    "sed s/old/a/ $f > $f": [A],
+    "exec 9>$f; flock 9; echo a > $f; exec 9>&-": [A],
+    "cat big > $f # new": [BIG],
+    ": > $f # new": [b""],
+    "cat $f > /dev/null; : >> $f; : <> $f": [],
+    "! sh -c 'echo a; kill -9 $$' > $f": [],
+    "! sh -c '/bin/echo a; kill -9 $$' > $f": [],
+    "! sh -c 'kill $$' > $f": [],
+    "! sh -c 'echo a; kill -9 $$' > $f # new": [],
+    "! cat huge > $f": [],
+    '! echo "$(cat huge)" > $f': [],
+}
+PROGRAMS = {
+    "cp big $f": [BIG],
+    "! cp huge $f": [],
+    "tee $f < big > /dev/null": [BIG],
+    "dd if=big of=$f bs=4k": [BIG],
+    "truncate -s 0 $f": [b""],
+    "truncate -s 2 $f": [b"ol"],
+    "sed -i s/old/a/ $f": [A],
+    VIM: [A],
+    f"""{PYTHON} "import os; f = open('$f', 'w'); print('a', file=f, flush=True); os.system('true')
+print('b', file=f); f.close()" """: [AB],
+    f"""{PYTHON} "import subprocess as s
+s.Popen('sleep .05; cat ab', shell=True, stdout=open('$f', 'w')).wait()" """: [AB],
+    f"""{PYTHON} "import os; f = open('$f', 'w'); print('a', file=f, flush=True)
+os.execlp('true', 'true')" """: [A],
+    f"""{PYTHON} "import shutil; shutil.copyfile('big', '$f')" """: [BIG],
+    """node -e "fs.writeFileSync('$f', fs.readFileSync('big'))" """: [BIG],
+    """node -e "fs.createReadStream('big').pipe(fs.createWriteStream('$f'))" """: [BIG],
+    "unshare -cpf sh -c '{ /bin/echo a; echo b; } > $f'": [AB],
+    **dict(cases(long=[("sh -c 'sleep 1.2; cat ab' > $f", [AB])])),
+}
+_numbers = itertools.count()
+
+
+class Site:
+    """A directory of keys or secrets on `host`, and what the node `member` has stored there."""
+
+    def __init__(self, host, member, top, keys):
+        self.host, self.member, self.top, self.keys = host, member, top, keys
+
+    def fresh(self, value=OLD):
+        path = self.host.mountpoint / self.top / f"k{next(_numbers)}"
+        if value is not None:
+            self.put(path, value)
+        return path
+
+    def put(self, path, value):
+        """Stores a value as another host would, and returns when this one knows it."""
+        if self.top == "kv":
+            self.keys.put(path.name, value)
+            os.listxattr(path)
+        else:
+            (self.member.mountpoint / self.top / path.name).write_bytes(value)
+
+    def history(self, path):
+        if self.top != "kv":
+            versions = self.member.mountpoint / "secrets/.versions/secret" / path.name
+            return [one.read_bytes() for one in sorted(versions.glob("*"), key=lambda one: int(one.name))]
+        values, revision = [], 0
+        while record := self.keys.record(path.name, revision=revision):
+            values.insert(0, record.value)
+            revision = record.mod_revision - 1
+        return values
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with ExitStack() as stack:
+        cluster = stack.enter_context(exporting_cluster(1))
+        member, client = stack.enter_context(Fleet(cluster, "m1 c1"))
+        alone = stack.enter_context(closing(Mount())).start()  # its kernel keeps the locks
+        member.aspen("secrets", "allow", "nobody", "secret/", "--write")
+        for node in (member, alone):
+            (node.mountpoint / "kv").chmod(0o777)
+        yield {"member": (member, member), "client": (client, member), "alone": (alone, alone)}, cluster
+
+
+@pytest.fixture
+def site(hosts, request):
+    name, _, secret = request.param.partition(" ")
+    for host, _ in hosts[0].values():
+        host.extend()
+    host, member = hosts[0][name]
+    with Client(member.state) as keys:
+        yield Site(host, member, "secrets/secret" if secret else "kv", keys)
+    assert "Traceback" not in host.new_log() + member.new_log()
+
+
+def on(*usual, long=()):
+    return pytest.mark.parametrize("site", cases(*usual, long=list(long)), indirect=True)
+
+
+@contextmanager
+def running(command, path, shell="bash", **settings):
+    environment = {"PATH": os.environ["PATH"], "f": str(path)}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}
+    with subprocess.Popen([shell, "-c", command], env=environment, **pipes, **settings) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def sh(command, path, **settings):
+    with running(command, path, **settings) as process:
+        return process.communicate(timeout=100)[0]
+
+
+@contextmanager
+def opened(path, flags=os.O_RDONLY):
+    descriptor = os.open(path, flags, 0o644)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+# --- writers ---
+
+_USUAL = [
+    ("member", "bash", 0, "shell programs"),
+    ("alone", "dash", NOBODY, "shell"),
+    ("member secret", "bash", NOBODY, "shell"),
+    ("client", "dash", 0, "shell"),
+    ("client secret", "dash", 0, "shell"),
+]
+_ALL = [
+    (name, shell, uid, "shell programs")
+    for name in ("member", "member secret", "client", "client secret")
+    for shell in ("bash", "dash")
+    for uid in (0, NOBODY)[: 1 + name.startswith("member")]
+]
+
+
+@pytest.mark.parametrize(("site", "shell", "uid", "which"), cases(*_USUAL, long=_ALL[1:]), indirect=["site"])
+def test_a_command_has_stored_one_whole_value_or_none_when_it_returns(site, shell, uid, which):
+    work, wrong, expected = site.host.base / "work", {}, {}
+    work.mkdir(exist_ok=True)
+    work.chmod(0o777)
+    for name, content in {"ab": AB, "big": BIG, "huge": b"x" * 1_100_000}.items():
+        (work / name).write_bytes(content)
+    for command, values in (SHELL_COMMANDS | (PROGRAMS if "programs" in which else {})).items():
+        path = site.fresh(None if "# new" in command else OLD)
+        if uid and site.top == "kv" and path.exists():
+            os.chown(path, uid, uid)
+        before = site.history(path)
+        with running(f"{command}\necho $?; read end", path, shell, cwd=work, user=uid, group=uid) as process:
+            status, stored = process.stdout.readline(), site.history(path)
+        expected[path] = stored
+        new = stored[len(before) :]
+        if command == VIM:  # it then sets the mode, which is a revision of a key too
+            new = list(dict.fromkeys(new))
+        if (status, new) != (b"0\n", values):
+            wrong[command] = status, [value[:20] for value in new]
+    assert not wrong
+    assert {path: site.history(path) for path in expected} == expected  # and nothing follows
+
+
+@on("member", "client", "member secret")
+def test_of_two_writers_one_wins_and_a_sync_stores_only_its_own_draft(site):
+    path = site.fresh()
+    with opened(path, REPLACE) as slow, running("read go; echo db2 | dd of=$f conv=fsync", path) as other:
+        other.communicate(b"\n")
+        os.write(slow, b"db-primary")
+        with opened(path, REPLACE) as quick:
+            os.write(quick, b"db3")
+            os.fsync(quick)
+    assert site.history(path) == [OLD, b"db2\n", b"db3", b"db-primary"]
+
+
+@on("member", "client")
+def test_a_truncation_yields_to_a_later_value_but_not_to_an_append(site):
+    path = site.fresh()
+    with opened(path, REPLACE):
+        site.put(path, A)
+    with opened(site.member.mountpoint / "kv" / path.name, os.O_WRONLY | os.O_APPEND) as log:
+        with opened(path, REPLACE):
+            os.write(log, b"b\n")
+        assert site.history(path) == (
+            [OLD, A, b"", b"b\n"] if site.host is site.member else [OLD, A, AB, b""]
+        )
+
+
+@on("member", "client")
+def test_o_sync_stores_each_write_o_excl_creates_at_once_and_cp_keeps_the_time(site, tmp_path):
+    path = site.fresh(None)
+    with opened(path, REPLACE | os.O_EXCL) as file:
+        assert site.history(path) == [b""]
+        os.write(file, A), os.write(file, b"b\n")
+    with opened(path, REPLACE | os.O_SYNC) as file:
+        os.write(file, A), os.write(file, b"c\n")
+        assert site.history(path) == [b"", AB, A, b"a\nc\n"]
+    (tmp_path / "source").write_bytes(OLD)
+    os.utime(tmp_path / "source", (1, 1))
+    sh(f"cp -p {tmp_path}/source $f", path)
+    assert (path.stat().st_mtime, set(site.history(path)[4:])) == (1, {OLD})
+
+
+@on("member", "client")
+def test_a_new_key_has_a_name_only_on_its_host_until_it_is_stored(site, hosts):
+    path, moved, removed = site.fresh(None), site.fresh(None), site.fresh(None)
+    other = hosts[0]["client" if site.host is site.member else "member"][0].mountpoint / "kv"
+    with opened(path, REPLACE) as file, opened(removed, REPLACE) as second:
+        number = path.stat().st_ino
+        path.chmod(0o600)
+        assert path.name in os.listdir(path.parent)
+        assert (path.name in os.listdir(other), (other / path.name).exists()) == (False, False)
+        removed.unlink()
+        os.write(second, A), os.write(file, A)
+        path.rename(moved)
+        os.write(file, b"b\n")
+    assert (site.history(moved), site.history(removed), removed.exists()) == ([A, AB], [], False)
+    assert (moved.stat().st_ino, (other / moved.name).stat().st_mode & 0o777) == (number, 0o600)
+    sh("sh -c 'echo a; kill -9 $$' > $f", path)
+    assert wait_for(lambda: not path.exists(), 10)
+
+
+@on("member")
+def test_a_new_key_does_not_overwrite_one_that_its_writer_may_not_change(site):
+    path = site.fresh(None)
+    with running("exec 3>$f; echo; read go; echo a >&3", path, user=NOBODY, group=NOBODY) as process:
+        process.stdout.readline()
+        site.put(path, OLD)
+        process.communicate(b"\n")
+    assert site.history(path) == [OLD]
+
+
+@on("member secret", "client secret")
+def test_a_late_failure_reaches_close_rename_the_next_fsync_and_the_status(site):
+    path = site.fresh()
+    file = os.open(path, os.O_RDWR)
+    os.write(file, b"O")
+    site.put(path, A)
+    assert error(os.close, os.dup(file)) == ""
+    assert error(os.close, file) == "EAGAIN"
+    assert error(os.rename, path, site.fresh()) == "EIO"
+    with opened(path) as reader:
+        assert [error(os.fsync, reader), error(os.fsync, reader)] == ["EIO", ""]
+    assert site.history(path) == [OLD, A]
+    assert "secrets/ for uid 0 failed" in str(site.host.call("status")["warnings"])
+
+
+@on("alone", long=["member", "client"])
+def test_a_key_that_stays_open_is_stored_and_then_grows_like_a_log(site):
+    path = site.fresh(None)
+    with opened(path, REPLACE) as log:
+        os.write(log, A)
+        assert (os.fstat(log).st_size, os.lseek(log, 0, os.SEEK_END)) == (2, 2)
+        assert sh("test -s $f && cat $f", path) == A
+        os.write(log, b"b\n")
+        assert site.history(path) == [A, AB]
+
+
+@on("alone", "member", "client")
+def test_a_counter_under_flock_loses_no_step(site):
+    path, rounds = site.fresh(b"0\n"), sized(4, long=30)
+    steps = (
+        "flock $f sh -c 'n=$(cat $f); echo $((n+1)) > $f'",
+        "(flock 9; read n <&9; echo $((n+1)) > $f) 9<$f",
+    )
+    script = "".join(f"for i in $(seq {rounds}); do {step}; echo; done & " for step in steps)
+    with running(script + "wait", path) as shells, path.open("r+") as file:
+        for _ in range(rounds):
+            shells.stdout.readline()
+            fcntl.flock(file, fcntl.LOCK_EX), file.seek(0)
+            count = int(file.read())
+            file.seek(0), file.truncate(), print(count + 1, file=file, flush=True)
+            fcntl.flock(file, fcntl.LOCK_UN)
+        shells.wait()
+    assert site.history(path) == [b"%d\n" % count for count in range(3 * rounds + 1)]
+
+
+@on("alone")
+def test_touching_a_large_key_keeps_the_history_of_the_others(site):
+    path, large = site.fresh(), site.fresh(b"x" * 1_000_000)
+    site.put(path, A)
+    for _ in range(sized(3, long=100)):
+        os.utime(large)
+    level = json.loads((site.host.mountpoint / "cluster/status.json").read_text())["figures"]["feature_level"]
+    assert (site.history(path), level >= SHARED_VALUES) == ([OLD, A], True)
+
+
+# --- readers ---
+
+
+@on("member", "client", "member secret", "client secret")
+def test_a_reader_keeps_its_value_and_its_size_and_a_key_is_read_anew_from_its_start(site):
+    path = site.fresh(BIG)
+    with opened(path) as file:
+        head = os.read(file, 5)
+        site.put(path, A)
+        assert wait_for(lambda: sh("stat -c %s $f", path) == b"2\n", 10)
+        assert os.fstat(file).st_size == len(BIG)
+        assert int(subprocess.check_output(["stat", "-c", "%s", "-"], stdin=file)) == len(BIG)
+        assert head + os.read(file, 1 << 20) == BIG
+        site.put(path, b"x" + BIG)
+        assert os.read(file, 9) == os.read(file, 9) == b""
+        assert os.pread(file, 1 << 20, 0) == (b"x" + BIG if site.top == "kv" else BIG)
+
+
+@on("member", long=["member secret", "client", "client secret", "alone"])
+def test_readers_beside_puts_and_local_writers_get_only_whole_values(site):
+    path, seconds = site.fresh(whole_readers.value("first", 5)), sized(1, long=8)
+    commands = (
+        [sys.executable, "-S", whole_readers.__file__, str(seconds), "fstat,blocks,sendfile", path],
+        ["node", "-e", whole_readers.NODE, str(seconds), path],
+    )
+    readers = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
+    for number in itertools.takewhile(
+        lambda _: any(one.poll() is None for one in readers), itertools.count()
+    ):
+        value = whole_readers.value(str(number), whole_readers.SIZES[number % 4])
+        path.write_bytes(value) if number % 3 else site.put(path, value)
+    results = [json.loads(reader.communicate()[0]) for reader in readers]
+    assert [(one["wrong"], one["errors"], one["reads"] > 0) for one in results] == [([], {}, True)] * 2
+
+
+@on("member", "client")
+def test_tail_follows_appends_also_after_a_replacement(site):
+    path = site.fresh()
+    with running("timeout 60 tail -s .02 -f $f", path) as tail:
+        assert tail.stdout.readline() == OLD
+        sh("echo a >> $f", path)
+        assert tail.stdout.readline() == A
+        site.keys.txn([], [Op.append(path.name, "b\n")])
+        assert tail.stdout.readline() == b"b\n"
+        site.put(path, b"c\n")
+        assert tail.stdout.readline() == b"c\n"
+        sh("echo dde > $f; echo f >> $f", path)
+        assert b"f\n" in iter(tail.stdout.readline, b"")
+
+
+@on("member", "client")
+def test_edits_mappings_and_a_bind_mount_show_the_key(site, tmp_path):
+    path, bound = site.fresh(b"abcdef"), tmp_path / "bound"
+    number = path.stat().st_ino
+    with opened(path, os.O_RDWR) as file, opened(path) as reader, mmap.mmap(file, 6) as mapped:
+        os.pwrite(file, b"X", 2)
+        assert (site.history(path)[-1], os.pread(reader, 9, 2)) == (b"abXdef", b"Xdef")
+        mapped[0] = ord("Y")
+        mapped.flush()
+        assert site.history(path)[-1] == b"YbXdef"
+        path.write_bytes(b"second")
+        assert wait_for(lambda: mapped[:] == b"second", 10)
+    with opened(path, os.O_RDWR | os.O_TRUNC) as file:
+        os.ftruncate(file, 3)
+        with mmap.mmap(file, 3) as mapped:
+            mapped[:] = b"map"
+    assert site.history(path)[-2:] == [b"second", b"map"]
+    bound.touch()
+    subprocess.run(["mount", "--bind", path, bound], check=True)
+    try:
+        site.put(path, AB)
+        assert shutil.copyfile(bound, tmp_path / "copy").read_bytes() == AB
+        bound.write_bytes(A)
+        assert (site.history(path)[-2:], path.stat().st_ino) == ([AB, A], number)
+    finally:
+        subprocess.run(["umount", "-l", bound], check=True)
+
+
+# --- takeovers ---
+
+
+@pytest.mark.parametrize(
+    ("site", "whose", "event"),
+    cases(
+        ("alone", "host", "crash"),
+        ("client", "member", "restart"),
+        long=[("member", "host", "restart"), ("client", "host", "restart"), ("client", "host", "crash")],
+    ),
+    indirect=["site"],
+)
+def test_drafts_and_readers_of_keys_go_on_under_a_successor(site, whose, event):
+    emptied, new, written, read, replaced = (site.fresh(value) for value in (OLD, None, OLD, AB, OLD))
+    with ExitStack() as stack:
+        writers = [stack.enter_context(opened(path, REPLACE)) for path in (emptied, new, written)]
+        reader, orphan = (stack.enter_context(opened(path)) for path in (read, replaced))
+        assert os.read(reader, 2) == A
+        site.put(read, BIG)
+        site.fresh(A).rename(replaced)
+        os.write(writers[2], A)
+        getattr(getattr(site, whose), event)()
+        assert (os.fstat(reader).st_size, os.read(reader, 99)) == (4, b"b\n")
+        assert (os.fstat(orphan).st_size, os.read(orphan, 99), os.pread(orphan, 99, 0)) == (4, OLD, OLD)
+        for writer in writers:
+            os.write(writer, b"b\n")
+    assert (site.history(emptied), site.history(new)) == ([OLD, b"b\n"], [b"b\n"])
+    assert site.history(written) in ([OLD, AB], [OLD, A, AB])  # its timer may have come first
+
+
+@long_only
+@on("member secret", "client secret")
+def test_the_draft_of_a_secret_outlasts_a_restart_and_its_loss_in_a_crash_is_reported(site, hosts):
+    path = site.fresh(None)
+    with opened(path, REPLACE) as file:
+        os.write(file, A)
+        site.host.restart()
+        assert os.fstat(file).st_size == 2
+        os.write(file, b"b\n")
+    file = os.open(path, REPLACE)
+    os.write(file, A)
+    site.host.crash()
+    open_secrets(hosts[1])
+    assert error(os.close, file) == "EIO"
+    assert site.history(path) == [AB]
+    assert os.strerror(errno.EIO) in str(site.host.call("status")["warnings"])
