@@ -329,6 +329,7 @@ class Node:
                         progress.unmounted()
                         await self._finish(hands_over=False)
                 if stays:
+                    await control.drain()
                     await self._finish(hands_over=True)
                     users.hand_over()
                 nursery.cancel_scope.cancel()

@@ -3,6 +3,7 @@
 import json
 import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
@@ -126,3 +127,19 @@ def test_a_value_may_begin_with_an_at_sign_and_is_appended_to_a_descriptor(aspen
     with open("log", "a") as log:
         aspen(f"kv get when -o /dev/fd/{log.fileno()}")
     assert Path("log").read_text() == "runs @daily"
+
+
+def test_a_restart_neither_fails_nor_doubles_a_request_without_a_number(node, aspen):
+    def write(path):
+        with connection.ControlClient(str(node.state / "ctl.sock")) as client:
+            version = 0
+            while not restart.done():
+                data = {"data": {"a": "1"}, "options": {"cas": version}}
+                client.call_once("secrets.request", operation="update", path=path, data=data)
+                version += 1
+        return version
+
+    with ThreadPoolExecutor(5) as pool:
+        restart = pool.submit(node.restart)
+        assert all(pool.map(write, [f"secret/data/busy{number}" for number in range(4)]))
+        restart.result()
