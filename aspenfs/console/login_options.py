@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
-from aspenfs.console.output import failures
+from aspenfs.console.output import Failure, failures
 from aspenfs.host import user_files
 from aspenfs.host.proof import PROOF_BYTES_MAX, ProofSource
 
@@ -94,6 +94,14 @@ def read_secret(file: str | None, variable: str, prompt: str) -> str:
     if file is not None:
         return (_standard_input() if file == "-" else ProofSource("file", file)).read()
     return (ProofSource("env", variable) if os.environ.get(variable) else _asked(prompt)).read()
+
+
+def read_server_token(file: str | None, variable: str) -> str:
+    """Returns a token as `read_secret` does. Raises Failure unless it is one word that fits into a header."""
+    token = read_secret(file, variable, "token").strip()
+    if not token or not token.isascii() or not token.isprintable() or " " in token:
+        raise Failure("what was given is not a token", advice="--token-file names a file with only the token")
+    return token
 
 
 def _asked(prompt: str) -> ProofSource:

@@ -28,8 +28,8 @@ from aspenfs.chunks.bucket import logins
 from aspenfs.chunks.bucket.logins import Login
 from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read
 from aspenfs.chunks.bucket.session import make_client
-from aspenfs.host.retry_after import retry_after_s
 from aspenfs.limits import BUCKET_ANSWER_BYTES_MAX, BUCKET_PAGE_NAMES, KIB
+from aspenfs.outgoing.retry_after import retry_after_s
 
 T = TypeVar("T")
 

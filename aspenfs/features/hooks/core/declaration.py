@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Final
-from urllib.parse import unquote, urlsplit
 
 from aspenfs import errors
 from aspenfs.events.core.envelope import GAP, StreamEvent
@@ -19,6 +18,7 @@ from aspenfs.features.hooks.core.toml_table import TomlTable
 from aspenfs.features.topics.core import model
 from aspenfs.kv import levels
 from aspenfs.limits import KIB
+from aspenfs.outgoing.url import Url, is_proxy, parse_url
 
 FILE_BYTES_MAX: Final = 16 * KIB
 ATTEMPTS_MAX: Final = 1_000_000
@@ -44,20 +44,6 @@ _CREDENTIALS: Final = re.compile("auth(?!or$)|cookie|token|secret|passw|credenti
 @dataclass(frozen=True, slots=True)
 class Exec:
     command: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Url:
-    host: str
-    port: int
-    target: str = "/"  # path and query
-    has_tls: bool = True
-    login: str = dataclasses.field(default="", repr=False)  # USER:PASSWORD, only from a secret
-
-    @property
-    def authority(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return host if self.port == (443 if self.has_tls else 80) else f"{host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,25 +252,6 @@ def _webhook(table: TomlTable) -> Handler:
         _statuses(table, "dead_on", DEAD_ON),
         _statuses(table, "pause_on", ()),
     )
-
-
-def parse_url(text: str) -> Url:
-    """Parses an http or https URL. Raises ValueError without quoting the text, which may be a secret."""
-    try:
-        parts = urlsplit(text)
-        host, port = parts.hostname or "", parts.port
-        host.encode("idna")  # as the resolver does, which refuses empty and long labels
-    except ValueError:
-        raise ValueError("has no valid host and port") from None
-    if not re.fullmatch(r"https?://[!-~]+", text) or not re.fullmatch(r"[a-z0-9_.:-]+", host):
-        raise ValueError("must be https://HOST/PATH or http://HOST/PATH, in ASCII and without spaces")
-    has_tls, target = parts.scheme == "https", (parts.path or "/") + (parts.query and f"?{parts.query}")
-    login = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}" if "@" in parts.netloc else ""
-    return Url(host, port or (443 if has_tls else 80), target, has_tls, login)
-
-
-def is_proxy(url: Url) -> bool:
-    return not url.has_tls and url.target == "/"
 
 
 def is_header_value(text: str) -> bool:

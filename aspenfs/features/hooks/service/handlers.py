@@ -17,7 +17,7 @@ from aspenfs import errors
 from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
-from aspenfs.features.hooks.core.declaration import Exec, Forward, HookDeclaration, Topic, Url, Webhook
+from aspenfs.features.hooks.core.declaration import Exec, Forward, HookDeclaration, Topic, Webhook
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, program, webhook
 from aspenfs.features.hooks.service.forward import ForwardLink
@@ -27,6 +27,7 @@ from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import KEY_BYTES_MAX, TopicMessage
+from aspenfs.outgoing.url import Url, is_proxy, parse_url
 
 T = TypeVar("T")
 Deliver = Callable[[HookDelivery], Awaitable[DeliveryOutcome]]
@@ -91,7 +92,7 @@ class HookHandlers:
         if identity and not route.url.has_tls:
             raise errors.NotPermitted("certificate_secret needs a URL with https://")
         proxy = await self._route(hook.proxy, allowance) if hook.proxy else None
-        if proxy and not declaration.is_proxy(proxy.url):
+        if proxy and not is_proxy(proxy.url):
             raise errors.NotPermitted(f"{hook.proxy}: a proxy is http://USER:PASSWORD@HOST:PORT")
         context = await self._beside(
             self._threads, "ca_file", partial(webhook.tls_context, allowance.ca_file, identity)
@@ -108,7 +109,7 @@ class HookHandlers:
         holds the URL.
         """
         try:
-            url = given if isinstance(given, Url) else declaration.parse_url(await self._secret(given))
+            url = given if isinstance(given, Url) else parse_url(await self._secret(given))
         except ValueError as error:
             raise errors.NotPermitted(f"the URL in {given} {error}") from None
         is_secret = isinstance(given, str)

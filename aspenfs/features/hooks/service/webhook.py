@@ -7,7 +7,6 @@ is ever connected to. Outcomes are stored in clear, so they contain nothing that
 
 import base64
 import binascii
-import contextlib
 import functools
 import hashlib
 import hmac
@@ -19,17 +18,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-import h11
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.peers import addresses
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
-from aspenfs.features.hooks.core.declaration import DEAD_ON, Url
+from aspenfs.features.hooks.core.declaration import DEAD_ON
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import forward, host_file
-from aspenfs.host.retry_after import retry_after_s
-from aspenfs.web.client import final_response, next_event
+from aspenfs.outgoing.daemon_client import Response, Route, request
+from aspenfs.outgoing.retry_after import retry_after_s
+from aspenfs.outgoing.tls import client_context
+from aspenfs.outgoing.url import Url
 
 _KEY_PREFIX: Final = "whsec_"
 _BODY_S: Final = 2.0  # for the text of a refusal
@@ -38,13 +37,11 @@ _HIDDEN: Final = "the secret URL"
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class WebhookRoute:
+class WebhookRoute(Route):
     """A URL and those of its addresses that the allowlist permits. With `is_secret`, its host must not appear
     in messages.
     """
 
-    url: Url
-    addresses: Sequence[str]
     is_secret: bool = False
 
     def hide(self, text: str) -> str:
@@ -104,7 +101,7 @@ def forget_identities() -> None:
 
 @functools.lru_cache(_CONTEXTS_MAX)
 def _context(pem: str, identity: str) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    context = client_context()
     if pem:
         context.load_verify_locations(cadata=pem.encode("ascii", "replace").decode())
     if identity:
@@ -141,49 +138,19 @@ def resolve(
 
 
 async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOutcome:
-    first = endpoint.proxy or endpoint.route
+    route, proxy, body, answer = endpoint.route, endpoint.proxy, delivery.body, None
     try:
-        plain = await _connect(first.addresses, first.url.port)
-        with plain.socket:
-            outcome = await _post(endpoint, plain, delivery)
+        async with request(
+            route, proxy, endpoint.context, _headers(endpoint, delivery, body), body
+        ) as answer:
+            if answer.status >= 400:
+                with trio.move_on_after(_BODY_S):
+                    await answer.read(OUTPUT_BYTES_MAX)
     except errors.PeerUnreachable as error:
-        outcome = DeliveryOutcome(str(error))
-    except trio.BrokenResourceError as error:
-        outcome = DeliveryOutcome(f"{endpoint.route.url.authority}: {error.__cause__ or error}")
-    except h11.RemoteProtocolError:
-        outcome = DeliveryOutcome(f"{endpoint.route.url.authority} gave no answer in HTTP")
-    output = b"" if endpoint.sends_secrets else outcome.output
-    return replace(outcome, error=first.hide(endpoint.route.hide(outcome.error)), output=output)
-
-
-async def _post(
-    endpoint: WebhookEndpoint, plain: trio.SocketStream, delivery: HookDelivery
-) -> DeliveryOutcome:
-    url, proxy, body = endpoint.route.url, endpoint.proxy, delivery.body
-    target, headers = url.target, _headers(endpoint, delivery, body)
-    stream: trio.abc.Stream = plain
-    if url.has_tls:
-        if proxy and (status := await _tunnel(plain, endpoint.route, proxy.url)) >= 300:
-            return DeliveryOutcome(f"the proxy refuses the connection: HTTP {status}")
-        name = url.host.rstrip(".")
-        stream = trio.SSLStream(plain, endpoint.context, server_hostname=name, https_compatible=True)
-    elif proxy:  # RFC 9112 §3.2.2
-        target = f"http://{url.authority}{target}"
-        headers |= _basic("proxy-authorization", proxy.url)
-    peer = h11.Connection(h11.CLIENT)
-    head = h11.Request(method="POST", target=target, headers=list(headers.items()))
-    await stream.send_all(peer.send(head) + peer.send(h11.Data(body)) + peer.send(h11.EndOfMessage()))
-    return await _outcome(endpoint, await final_response(stream, peer), stream, peer)
-
-
-async def _tunnel(stream: trio.abc.Stream, route: WebhookRoute, proxy: Url) -> int:
-    """Sends CONNECT to a proxy (RFC 9110 §9.3.6). Returns the status of its response."""
-    host = min(route.addresses, key=lambda one: ":" in one)  # not every proxy has IPv6
-    place = f"[{host}]:{route.url.port}" if ":" in host else f"{host}:{route.url.port}"
-    peer, headers = h11.Connection(h11.CLIENT), {"host": place, **_basic("proxy-authorization", proxy)}
-    head = h11.Request(method="CONNECT", target=place, headers=list(headers.items()))
-    await stream.send_all(peer.send(head) + peer.send(h11.EndOfMessage()))
-    return (await final_response(stream, peer)).status_code
+        if answer is None:  # else only the text of a refusal is cut off
+            return DeliveryOutcome((proxy or route).hide(route.hide(str(error))))
+    outcome = _outcome(endpoint, answer)
+    return replace(outcome, output=b"") if endpoint.sends_secrets else outcome
 
 
 def _without_host(text: str, url: Url) -> str:
@@ -191,43 +158,20 @@ def _without_host(text: str, url: Url) -> str:
     return re.sub(rf"(?<![\w.-]){re.escape(url.host.rstrip('.'))}\.?(?![\w-])", _HIDDEN, text)
 
 
-async def _connect(checked: Sequence[str], port: int) -> trio.SocketStream:
-    causes = []
-    for address in checked:
-        try:
-            connected = await addresses.connect(addresses.PeerAddress(address, port))
-            return trio.SocketStream(trio.socket.from_stdlib_socket(connected))
-        except errors.PeerUnreachable as error:
-            causes.append(str(error))
-    raise errors.PeerUnreachable("; ".join(causes))
-
-
-def _basic(header: str, url: Url) -> dict[str, str]:
-    """Returns the header for the user and password of a URL, if it has them (RFC 7617)."""
-    return {header: f"Basic {base64.b64encode(url.login.encode()).decode()}"} if url.login else {}
-
-
 def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> dict[str, str]:
     named = f"{delivery.event.source} {delivery.series} {delivery.event.id}"
     identity, now_s = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}", int(time.time())
     return {
-        "host": endpoint.route.url.authority,
-        "user-agent": "aspenfs",
-        "connection": "close",
         "content-type": "application/cloudevents+json",
-        "content-length": str(len(body)),
         "webhook-id": identity,
         "webhook-timestamp": str(now_s),
         "webhook-signature": " ".join(signature(key, identity, now_s, body) for key in endpoint.keys),
-        **_basic("authorization", endpoint.route.url),
         **endpoint.headers,
     }
 
 
-async def _outcome(
-    endpoint: WebhookEndpoint, answer: h11.Response, stream: trio.abc.ReceiveStream, peer: h11.Connection
-) -> DeliveryOutcome:
-    status, headers, text = answer.status_code, dict(answer.headers), b""
+def _outcome(endpoint: WebhookEndpoint, answer: Response) -> DeliveryOutcome:
+    status, headers = answer.status, answer.headers
     if status < 300:
         return DeliveryOutcome()
     refusal = DeliveryOutcome(
@@ -235,9 +179,6 @@ async def _outcome(
     )
     if status < 400:
         error = f"{refusal.error}: redirects are not followed, change the url"
-        return replace(refusal, error=error, output=headers.get(b"location", b""))
-    with trio.move_on_after(_BODY_S), contextlib.suppress(trio.BrokenResourceError, h11.RemoteProtocolError):
-        while len(text) < OUTPUT_BYTES_MAX and isinstance(part := await next_event(stream, peer), h11.Data):
-            text += part.data
-    asked_s = retry_after_s(headers.get(b"retry-after", b"").decode("latin-1"), time.time())
-    return replace(refusal, output=text[:OUTPUT_BYTES_MAX], retry_after_s=asked_s)
+        return replace(refusal, error=error, output=headers.get("location", "").encode("latin-1"))
+    asked_s = retry_after_s(headers.get("retry-after", ""), time.time())
+    return replace(refusal, output=bytes(answer.body[:OUTPUT_BYTES_MAX]), retry_after_s=asked_s)

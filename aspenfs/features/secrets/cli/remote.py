@@ -1,21 +1,19 @@
-"""Sends requests to Vault's API of a cluster, with the token of `aspen login`, and renews that token.
+"""Sends requests to Vault's API of a cluster, with the token of `aspen login`, and renews that token."""
 
-It follows no redirection and uses no proxy, so the token reaches only the address that it is for.
-"""
-
-import http.client
 import json
 import ssl
 import time
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any, Final
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import quote, urlencode
 
+from aspenfs import errors
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes
 from aspenfs.features.secrets.cli import saved_logins
 from aspenfs.features.secrets.cli.saved_logins import SavedLogin
-from aspenfs.host.loopback import is_loopback
+from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
+from aspenfs.outgoing.tls import client_context
 
 ENDED: Final = "LoginEnded"  # the name of the failure
 _METHODS: Final = {"read": "GET", "list": "LIST", "update": "POST", "delete": "DELETE"}
@@ -51,49 +49,40 @@ def send(
         target += f"?{urlencode(data, doseq=True)}"
     headers = {"Content-Type": "application/json"} | ({"X-Vault-Token": login.token} if login.token else {})
     try:
-        with closing(_connection(login, timeout_s)) as connection:
-            connection.request(_METHODS[operation], target, body, headers)
-            answer = connection.getresponse()
-            content = answer.read()
-    except ssl.SSLCertVerificationError as error:
-        raise Failure(
-            f"{login.address}: its certificate is not trusted: {error.verify_message}",
-            advice="name the host as the certificate does, and its CA with `aspen login --ca-cert FILE`",
-            exit_code=EXIT_UNREACHABLE,
-            name="Unreachable",
-        ) from None
-    except (OSError, UnicodeError, http.client.HTTPException) as error:
-        cause = _printable(getattr(error, "strerror", None) or error)
-        raise Failure(f"{login.address}: {cause}", exit_code=EXIT_UNREACHABLE, name="Unreachable") from None
-    return _response(login, answer, content)
+        with closing(_client(login, timeout_s)) as client:
+            return _response(login, client.request(_METHODS[operation], target, headers, body))
+    except errors.Unavailable as error:
+        cause, advice = str(error), ""
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            cause = f"its certificate is not trusted: {error.__cause__.verify_message}"
+            advice = "name the host as the certificate does, and its CA with `aspen login --ca-cert FILE`"
+    raise Failure(f"{login.address}: {cause}", advice=advice, exit_code=EXIT_UNREACHABLE, name="Unreachable")
 
 
-def _connection(login: SavedLogin, timeout_s: float) -> http.client.HTTPConnection:
-    url = urlsplit(login.address)
-    if url.scheme == "http":
-        if not is_loopback(url.hostname or ""):
-            raise Failure(f"{login.address}: the network would see the token", advice="use https://")
-        return http.client.HTTPConnection(url.netloc, timeout=timeout_s)
+def _client(login: SavedLogin, timeout_s: float) -> HttpClient:
     try:
-        context = ssl.create_default_context(cafile=login.ca_cert)
-        if login.certificate:
-            context.load_cert_chain(login.certificate[0], login.certificate[1])
+        tls = client_context(login.ca_cert) if login.address.startswith("https:") else None
+        if tls and login.certificate:
+            tls.load_cert_chain(login.certificate[0], login.certificate[1])
     except OSError as error:
         files = ", ".join(dict.fromkeys(filter(None, [login.ca_cert, *login.certificate])))
         raise Failure(f"{files}: cannot be used for TLS: {error.strerror}") from None
-    return http.client.HTTPSConnection(url.netloc, timeout=timeout_s, context=context)
+    once = RequestLimits(timeout_s, timeout_s, attempts_max=1, limited_attempts_max=1)  # it may be a write
+    if (client := HttpClient(login.address, once, tls)).is_exposed:
+        raise Failure(f"{login.address}: the network would see the token", advice="use https://")
+    return client
 
 
-def _response(login: SavedLogin, answer: http.client.HTTPResponse, content: bytes) -> dict[str, Any]:
+def _response(login: SavedLogin, answer: Answer) -> dict[str, Any]:
     found: dict[str, Any] = {"data": None, "auth": None, "body": None, "errors": [], "warnings": []}
     value = None
     if answer.headers.get_content_type() == "application/json":
         with suppress(ValueError, RecursionError):
-            value = json.loads(content)
+            value = json.loads(answer.body)
     if not isinstance(value, dict):
         if not 200 <= answer.status < 300:
             raise Failure(f"{login.address} answers with status {answer.status}, and not as Vault's API does")
-        return found | {"body": content or None}
+        return found | {"body": answer.body or None}
     if "request_id" in value:  # also with status 404, for a deleted version
         warnings = list(map(_printable, value.get("warnings") or ()))
         return found | {"data": value.get("data"), "auth": value.get("auth"), "warnings": warnings}

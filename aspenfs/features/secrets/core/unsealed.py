@@ -157,6 +157,7 @@ class UnsealedCore:
                     self._work,
                     self._fetch,
                     self._login_work,
+                    self._store.require_level,
                 )
             )
         if mount.type == "transit":

@@ -1,15 +1,7 @@
 """The settings of webhooks, against receivers and a proxy on loopback, with secrets in memory."""
 
-import base64
-import select
-import socket
 import ssl
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -24,6 +16,7 @@ from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.hooks.service.handlers import HookHandlers
 from tests.features.secrets.core.cores import Secrets
 from tests.mount.hooking import receiving
+from tests.outgoing.proxy import proxying
 
 
 def deliver(directory: Path, fields: str, allow: str = "127.0.0.1", **values: str) -> DeliveryOutcome:
@@ -46,45 +39,6 @@ def deliver(directory: Path, fields: str, allow: str = "127.0.0.1", **values: st
         return await send(HookDelivery("h", StreamEvent("kv.write", "kv/a", {}, 7), 1, 1, "series"))
 
     return trio.run(main)
-
-
-class Proxy(BaseHTTPRequestHandler):
-    """Makes tunnels to this host for ann, and answers other requests itself."""
-
-    server: Any
-
-    def do_POST(self) -> None:
-        self.rfile.read(int(self.headers.get("content-length", 0)))
-        self.server.paths.append(self.path)
-        login = base64.b64encode(b"ann:p@ss").decode()
-        self.is_known = self.headers["proxy-authorization"] == f"Basic {login}"
-        self.send_response(200 if self.is_known else 407)
-        self.end_headers()
-
-    def do_CONNECT(self) -> None:
-        self.do_POST()
-        if self.is_known:
-            with socket.create_connection(("127.0.0.1", int(self.path.rpartition(":")[2]))) as far:
-                other = {far: self.connection, self.connection: far}
-                with suppress(OSError):
-                    while data := (one := select.select(list(other), [], [])[0][0]).recv(65536):
-                        other[one].sendall(data)
-
-    def log_message(self, format: str, *args: Any) -> None:
-        pass
-
-
-@contextmanager
-def proxying() -> Iterator[Any]:
-    server: Any = HTTPServer(("127.0.0.1", 0), Proxy)
-    server.paths, thread = [], threading.Thread(target=server.serve_forever, args=(0.02,))
-    with server:
-        thread.start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 def test_each_key_signs_and_headers_come_from_the_hook_and_from_secrets(tmp_path: Path) -> None:

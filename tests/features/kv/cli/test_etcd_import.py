@@ -145,7 +145,7 @@ def test_a_key_that_is_written_here_meanwhile_stays(shell, etcd, monkeypatch):
 
 
 def test_an_answer_that_is_too_large_is_requested_in_smaller_pages(shell, etcd, monkeypatch):
-    monkeypatch.setattr(source, "ANSWER_BYTES_MAX", 4_000)
+    monkeypatch.setattr(source, "_LIMITS", source._LIMITS._replace(answer_bytes_max=4_000))
     etcd.history.append(MANY)
     assert imported(shell, etcd) == {"imported": 300}
     etcd.history.append({b"a": bytes(4_000)})
@@ -163,7 +163,7 @@ def test_a_user_logs_in_again_when_the_token_expires(shell, etcd):
 
 
 def test_a_failed_connection_is_reported_in_plain_words(shell, etcd, monkeypatch):
-    monkeypatch.setattr(source, "_RETRIES", source._RETRIES.new(total=0))
+    monkeypatch.setattr(source, "_LIMITS", source._LIMITS._replace(attempts_max=1))
     monkeypatch.setattr(Gateway, "handle", lambda self: self.wfile.write(b"HTTP/1.1 400 Bad Request\r\n\r\n"))
     assert "http://" in shell("kv", "import", etcd.address.replace("http", "https"), code=1).stderr
     with socket.socket() as unused:

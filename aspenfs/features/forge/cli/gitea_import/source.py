@@ -8,10 +8,7 @@ import base64
 import json
 import os
 import ssl
-import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from email.utils import parsedate_to_datetime
 from functools import cached_property
 from itertools import count
 from typing import Any, Final
@@ -20,20 +17,27 @@ from urllib.parse import urlencode
 import click
 import urllib3
 
-from aspenfs.console.output import Failure, escape_bytes
+from aspenfs import errors
+from aspenfs.console.login_options import read_server_token
+from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.core.remotes import without_credentials
-from aspenfs.host import user_files
-from aspenfs.host.proof import PROOF_BYTES_MAX
 from aspenfs.limits import MIB
+from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
+from aspenfs.outgoing.server_errors import error_text, quoted
+from aspenfs.outgoing.tls import client_context
 
 TOKEN_VARIABLE: Final = "GITEA_TOKEN"
 ANSWER_BYTES_MAX: Final = 64 * MIB
-WAIT_S_MAX: Final = 3_600  # for one Retry-After
 LIMITED_ATTEMPTS_MAX: Final = 12  # of one request that meets a rate limit
 FAILED_ATTEMPTS_MAX: Final = 4  # of one request that meets a broken connection or a gateway's error
-_TIMEOUT: Final = urllib3.Timeout(connect=10, read=120)
-_LOOPBACK: Final = ("localhost", "127.0.0.1", "[::1]")
+_LIMITS: Final = RequestLimits(
+    silence_s=120,
+    answer_bytes_max=ANSWER_BYTES_MAX,
+    attempts_max=FAILED_ATTEMPTS_MAX,
+    limited_attempts_max=LIMITED_ATTEMPTS_MAX,
+    backoff_s=1,
+)
 _ADVICE: Final = (
     "a private repository needs a token with the scopes read:repository and read:issue: "
     f"--token-file or ${TOKEN_VARIABLE}"
@@ -65,13 +69,13 @@ class Source:
         self._api, self._repository, self._waiting = f"{root}/api/v1", f"/repos/{owner}/{name}", waiting
         user, self._secret = _credentials(self.address, token_file)
         self._basic = base64.b64encode(os.fsencode(f"{user}:{self._secret}")).decode()
-        self._headers = {"Accept": "application/json", "User-Agent": "aspenfs"}
+        self._headers = {"Accept": "application/json"}
+        self._hidden = self._secret, self._basic  # Gitea quotes a wrong token in its error
+        self._client = HttpClient(origin, _LIMITS, _trust(self.address) if url.scheme == "https" else None)
         if self._secret:
             self._headers["Authorization"] = f"Basic {self._basic}"
-            if url.scheme == "http" and url.host not in _LOOPBACK:
+            if self._client.is_exposed:
                 click.echo(f"aspen: {url.host} is asked by http: the network sees the token", err=True)
-        tls = {"ssl_context": _trust(self.address)} if url.scheme == "https" else {}
-        self._pool = urllib3.connection_from_url(origin, retries=False, timeout=_TIMEOUT, **tls)
 
     @cached_property
     def git_environment(self) -> dict[str, str]:
@@ -79,6 +83,8 @@ class Source:
         settings = [("credential.helper", ""), (f"http.{self.address}.followRedirects", "false")]
         if self._secret:
             settings.append((f"http.{self.address}.extraHeader", f"Authorization: Basic {self._basic}"))
+        if self._client.proxy_url:
+            settings.append((f"http.{self.address}.proxy", self._client.proxy_url))
         first = int(os.environ.get("GIT_CONFIG_COUNT") or 0)
         found = {"GIT_CONFIG_COUNT": str(first + len(settings)), "GIT_TERMINAL_PROMPT": "0"}
         for place, (key, value) in enumerate(settings, first):
@@ -119,89 +125,58 @@ class Source:
         return max(1, min(int(self._get("/settings/api")[0]["max_response_items"]), 100))
 
     def _get(self, path: str) -> tuple[Any, int | None]:
-        answer, data = self._request(self._api + path)
+        answer = self._request(self._api + path)
         where = f"{self.address}: {path.partition('?')[0]}"
         if 300 <= answer.status < 400:
             moved = without_credentials(answer.headers.get("Location", "")).replace("/api/v1/repos/", "/")
-            advice = f"if you trust it with the token, give that address: {self._safe(moved)}"
+            advice = f"if you trust it with the token, give that address: {quoted(moved, self._hidden)}"
             raise Failure(f"{self.address} sends its clients elsewhere", advice=advice)
         try:
-            body = json.loads(data)
+            body = json.loads(answer.body)
         except (ValueError, RecursionError):
             kind = Refused if answer.status in (403, 404) else Failure
             advice = "give the address of a repository in Gitea or Forgejo, which ends with OWNER/NAME"
             raise kind(f"{where}: status {answer.status} without JSON", advice=advice) from None
         if answer.status != 200:
-            said = self._safe(str(body.get("message", ""))) if isinstance(body, dict) else ""
+            said = error_text(answer.body, self._hidden)
             kind = Refused if answer.status in (403, 404) else Failure
             advice = _ADVICE if answer.status in (401, 403, 404) else ""
             raise kind(f"{where}: status {answer.status} {said}".strip(), advice=advice)
         total = answer.headers.get("X-Total-Count", "")
         return body, int(total) if total.isdecimal() else None
 
-    def _request(self, target: str) -> tuple[urllib3.BaseHTTPResponse, bytes]:
-        """Sends a GET, and repeats it after a rate limit or a passing failure."""
-        for attempt in count(1):
-            asked_s, attempts_max = None, FAILED_ATTEMPTS_MAX
-            try:
-                answer = self._pool.request(
-                    "GET", target, headers=self._headers, redirect=False, preload_content=False
-                )
-                data = answer.read(ANSWER_BYTES_MAX + 1)
-            except urllib3.exceptions.SSLError as error:
-                raise Failure(f"{self.address}: {error}", advice="git's http.sslCAInfo names a CA") from None
-            except urllib3.exceptions.HTTPError as error:
-                cause = self._safe(str(error))
-            else:
-                if len(data) > ANSWER_BYTES_MAX:
-                    raise Failure(f"{self.address}: an answer has more than {ANSWER_BYTES_MAX // MIB} MiB")
-                cause, asked_s = f"status {answer.status}", _retry_after_s(answer.headers.get("Retry-After"))
-                if answer.status == 429 or (answer.status in (403, 503) and asked_s is not None):
-                    cause, attempts_max = "its rate limit is reached", LIMITED_ATTEMPTS_MAX
-                elif answer.status not in (502, 503, 504):
-                    return answer, data
-            wait_s = min(2 ** (attempt - 1), 60) if asked_s is None else asked_s
-            if attempt >= attempts_max or wait_s > WAIT_S_MAX:
-                raise Failure(f"{self.address}: {cause}", advice="repeat the command later; it continues")
-            self._waiting(f"waiting {wait_s} s for the source: {cause}")
-            time.sleep(wait_s)
-        raise AssertionError
+    def _request(self, target: str) -> Answer:
+        def waiting(wait_s: float, cause: str) -> None:
+            self._waiting(f"waiting {wait_s:g} s for the source: {quoted(cause, self._hidden)}")
 
-    def _safe(self, text: str) -> str:
-        """Returns the source's text for a terminal. Gitea quotes a wrong token in its error."""
-        for secret in (self._secret, self._basic) if self._secret else ():
-            text = text.replace(secret, "…")
-        return escape_bytes(text.encode(errors="replace"), limit=300)
-
-
-def _retry_after_s(header: str | None) -> int | None:
-    """Parses Retry-After, which is seconds or a date (RFC 9110 §10.2.3)."""
-    if header is None:
-        return None
-    with suppress(ValueError):
-        return max(0, int(header))
-    with suppress(ValueError):
-        return max(0, int(parsedate_to_datetime(header).timestamp() - time.time()) + 1)
-    return None
+        advice = "repeat the command later; it continues"
+        try:
+            answer = self._client.request("GET", target, self._headers, waiting=waiting)
+        except errors.TooLarge as error:
+            raise Failure(str(error)) from None
+        except errors.Unavailable as error:
+            if isinstance(error.__cause__, ssl.SSLError):
+                advice = "git's http.sslCAInfo names a CA"
+            raise Failure(f"{self.address}: {quoted(str(error), self._hidden)}", advice=advice) from None
+        if answer.is_rate_limited or answer.status in _LIMITS.retried:
+            cause = "its rate limit is reached" if answer.is_rate_limited else f"status {answer.status}"
+            raise Failure(f"{self.address}: {cause}", advice=advice)
+        return answer
 
 
 def _credentials(address: str, token_file: str | None) -> tuple[str, str]:
     """Returns a user name and a token or password, which is empty if there is none. Gitea ignores the name
     that comes with a token.
     """
-    if token_file is not None:
-        token = user_files.read_text(token_file, PROOF_BYTES_MAX).strip()
-    elif not (token := os.environ.get(TOKEN_VARIABLE, "").strip()):
+    if token_file is None and not os.environ.get(TOKEN_VARIABLE, "").strip():
         asked, never_prompt = os.fsencode(f"url={address}\n\n"), {"GIT_TERMINAL_PROMPT": "0"}
         lines = run_git("/", "credential", "fill", stdin=asked, environment=never_prompt, quiet=True) or b""
         found = dict(os.fsdecode(line).partition("=")[::2] for line in lines.splitlines())
         return found.get("username", ""), found.get("password", "")
-    if not token or not token.isascii() or not token.isprintable() or " " in token:
-        raise Failure("what was given is not a token", advice="--token-file names a file with only the token")
-    return "aspen", token
+    return "aspen", read_server_token(token_file, TOKEN_VARIABLE)
 
 
 def _trust(address: str) -> ssl.SSLContext:
     """Returns a context that trusts the CAs which git trusts for this address."""
     configured = run_git("/", "config", "--type=path", "--get-urlmatch", "http.sslCAInfo", address) or b""
-    return ssl.create_default_context(cafile=os.environ.get("GIT_SSL_CAINFO") or configured.strip() or None)
+    return client_context(os.environ.get("GIT_SSL_CAINFO") or configured.strip())

@@ -25,6 +25,7 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.kv.cli.etcd_import.source import SourceCompacted, SourceEtcd, SourceKey
 from aspenfs.kv.types import prefix_end
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.outgoing.tls import client_context
 from aspenfs.text import json_bytes
 
 READS_MAX: Final = 5  # attempts to read all keys before etcd compacts their revision
@@ -159,7 +160,7 @@ def _tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext | 
     if not (ca or cert):
         return None
     try:
-        context = ssl.create_default_context(cafile=ca)
+        context = client_context(ca)
         if cert:
             context.load_cert_chain(cert, key)
     except ssl.SSLError as error:

@@ -4,25 +4,24 @@ import base64
 import json
 import ssl
 from collections.abc import Iterator
+from http.client import HTTPException
 from typing import Any, Final, NamedTuple
 
 import click
 import urllib3
 
 from aspenfs import errors
-from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.console.output import Failure
 from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
+from aspenfs.outgoing.command_client import HttpClient, RequestLimits
+from aspenfs.outgoing.server_errors import error_text, quoted
 
 PAGE_KEYS_FIRST: Final = 16  # etcd bounds a page only by its keys, so pages grow once their values are known
 PAGE_KEYS_MAX: Final = 4_096  # etcd counts the rest of the range for each page, so small pages are slow
 PAGE_BYTES: Final = 4 * MIB  # of keys and values that a page aims at
 ANSWER_BYTES_MAX: Final = 64 * MIB  # a larger answer is dropped, and requested again with fewer keys
-_TIMEOUT: Final = urllib3.Timeout(connect=10, read=60)
-_RETRIES: Final = urllib3.Retry(
-    4, other=0, backoff_factor=0.3, status_forcelist=(429, 503), allowed_methods=None, raise_on_status=False
-)
-_LOOPBACK: Final = ("localhost", "127.0.0.1", "[::1]")
+_LIMITS: Final = RequestLimits(answer_bytes_max=ANSWER_BYTES_MAX, retried=(503,))
 _ADVICE: Final = {
     "user name is empty": "give --user",
     "permission denied": "give a --prefix that the user may read",
@@ -61,22 +60,15 @@ class SourceEtcd:
             url = urllib3.util.Url()
         if url.scheme not in ("http", "https") or not url.host or url.auth or url.request_uri != "/":
             raise click.UsageError("Give one address like https://etcd.example.com:2379, without a user.")
-        host, port = url.host.strip("[]"), url.port or 2379
-        self._pool: urllib3.HTTPConnectionPool
-        if url.scheme == "https":
-            context = tls or ssl.create_default_context()
-            self._pool = urllib3.HTTPSConnectionPool(host, port, ssl_context=context)
-        elif tls is not None:
+        if url.scheme == "http" and tls is not None:
             raise click.UsageError("--ca and --cert need an address with https://.")
-        else:
-            if login and url.host not in _LOOPBACK:
-                click.echo(f"aspen: {url.host} is asked by http: the network sees the password", err=True)
-            self._pool = urllib3.HTTPConnectionPool(host, port)
-        self._login, self._token = login, ""
-        self.address = f"{url.scheme}://{url.host}:{port}"
+        self.address = f"{url.scheme}://{url.host}:{url.port or 2379}"
+        self._client, self._login, self._token = HttpClient(self.address, _LIMITS, tls), login, ""
+        if login and self._client.is_exposed:
+            click.echo(f"aspen: {url.host} is asked by http: the network sees the password", err=True)
 
     def close(self) -> None:
-        self._pool.close()
+        self._client.close()
 
     def pages(self, prefix: bytes) -> Iterator[Page]:
         """Yields at least one page: the keys with a prefix in order, all at the revision of the first page.
@@ -95,9 +87,9 @@ class SourceEtcd:
                 remaining = int(answer.get("count", 0)) - len(keys)
                 if (keys and keys[0].key < start) or (answer.get("more") and not keys):
                     raise ValueError("the listing does not advance")
-            except errors.TooLarge:
+            except errors.TooLarge as error:
                 if limit == 1:
-                    raise
+                    raise errors.TooLarge(f"{error} for one key") from None
                 limit = max(1, limit // 8)
                 continue
             except (KeyError, TypeError, ValueError):
@@ -119,44 +111,30 @@ class SourceEtcd:
             self._token = self._post("auth/authenticate", {"name": name, "password": password})["token"]
         return self._post("kv/range", request)
 
-    def _unreachable(self, cause: Exception) -> Failure:
-        text = str(getattr(cause.__cause__, "strerror", None) or cause)
-        if "CERTIFICATE_VERIFY_FAILED" in text:
+    def _unreachable(self, error: errors.Unavailable) -> Failure:
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
             advice = "give etcd's CA with --ca, and an address that its certificate names"
-        elif isinstance(cause, urllib3.exceptions.NewConnectionError | urllib3.exceptions.TimeoutError):
+        elif not isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | HTTPException):
             advice = "give one of etcd's --listen-client-urls"
         elif self.address.startswith("https:"):
             advice = "an etcd without TLS needs http://, and one that checks its clients needs --cert"
         else:
             advice = "an etcd with TLS needs https://"
-        return Failure(f"{self.address}: {text}", advice=advice, name="Unreachable")
+        return Failure(f"{self.address}: {error}", advice=advice, name="Unreachable")
 
     def _post(self, path: str, request: Any) -> Any:
+        headers = {"Content-Type": "application/json"} | (
+            {"Authorization": self._token} if self._token else {}
+        )
         try:
-            answer = self._pool.urlopen(
-                "POST",
-                f"/v3/{path}",
-                json.dumps(request).encode(),
-                {"Content-Type": "application/json"}
-                | ({"Authorization": self._token} if self._token else {}),
-                retries=_RETRIES,
-                timeout=_TIMEOUT,
-                redirect=False,
-                preload_content=False,
-            )
-            data = answer.read(ANSWER_BYTES_MAX + 1)
-        except urllib3.exceptions.HTTPError as error:
-            raise self._unreachable(getattr(error, "reason", None) or error) from None
-        if len(data) > ANSWER_BYTES_MAX:
-            answer.close()
-            raise errors.TooLarge(f"{self.address} sends more than {ANSWER_BYTES_MAX} bytes for one key")
+            answer = self._client.request("POST", f"/v3/{path}", headers, json.dumps(request).encode())
+        except errors.Unavailable as error:
+            raise self._unreachable(error) from None
         if answer.status == 200:
-            return json.loads(data)
-        try:
-            text = str(json.loads(data)["message"])
-        except (KeyError, TypeError, ValueError):
-            text = f"status {answer.status} {answer.reason}: {data.decode(errors='replace').strip()}"
-        message = f"{self.address}: {escape_bytes(text.encode(errors='replace'), limit=200)}"
+            return json.loads(answer.body)
+        plain = f"status {answer.status} {answer.reason}: {answer.body.decode(errors='replace')}"
+        text = error_text(answer.body) or quoted(plain)
+        message = f"{self.address}: {text}"
         if "has been compacted" in text:
             raise SourceCompacted
         if "invalid auth token" in text or "revision of auth store is old" in text:

@@ -2,7 +2,6 @@
 
 import json
 import os
-import ssl
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -11,12 +10,14 @@ from urllib.parse import quote, urlencode
 import click
 import urllib3
 
-from aspenfs.console.login_options import read_secret
+from aspenfs import errors
+from aspenfs.console.login_options import read_server_token
 from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.outgoing.command_client import HttpClient, RequestLimits
+from aspenfs.outgoing.server_errors import error_text, quoted
+from aspenfs.outgoing.tls import client_context
 
 CONNECTIONS_MAX: Final = 8
-_TIMEOUT: Final = urllib3.Timeout(connect=10, read=60)
-_LOOPBACK: Final = ("localhost", "127.0.0.1", "[::1]")
 
 
 class Refused(Exception):
@@ -36,26 +37,12 @@ class SourceVault:
         url = urllib3.util.parse_url(address.strip())
         if url.scheme not in ("http", "https") or not url.host or url.auth:
             raise Failure("the address is not one like https://vault.example.com:8200")
-        if url.scheme == "http" and url.host not in _LOOPBACK:
+        self.address = f"{url.scheme}://{url.host}:{url.port or (443 if url.scheme == 'https' else 80)}"
+        tls = client_context(ca) if url.scheme == "https" else None
+        self._client = HttpClient(self.address, RequestLimits(), tls)
+        if self._client.is_exposed:
             click.echo(f"aspen: {url.host} is asked by http: the network sees token and secrets", err=True)
-        retries = urllib3.Retry(
-            4,
-            redirect=0,
-            other=0,
-            backoff_factor=0.3,
-            status_forcelist=(429, 502, 503, 504),
-            allowed_methods=None,
-            raise_on_redirect=False,
-            raise_on_status=False,
-        )
-        options: dict[str, Any] = {"maxsize": CONNECTIONS_MAX, "retries": retries, "timeout": _TIMEOUT}
-        if url.scheme == "https":
-            options["ssl_context"] = ssl.create_default_context(cafile=ca)
-        port = url.port or (443 if url.scheme == "https" else 80)
-        kind = urllib3.HTTPSConnectionPool if url.scheme == "https" else urllib3.HTTPConnectionPool
-        self._pool = kind(url.host.strip("[]"), port, **options)
         self._headers = {"X-Vault-Token": token, "X-Vault-Request": "true"}
-        self.address = f"{url.scheme}://{url.host}:{port}"
 
     def read(self, path: str, **query: Any) -> Any:
         """Returns the `data` of the response to a GET; None if there is nothing at `path`.
@@ -64,15 +51,14 @@ class SourceVault:
         """
         target = f"/v1/{quote(path)}" + (f"?{urlencode(query)}" if query else "")
         try:
-            answer = self._pool.request("GET", target, headers=self._headers, redirect=False)
-        except urllib3.exceptions.HTTPError as error:
-            cause = getattr(error, "reason", None) or error
+            answer = self._client.request("GET", target, self._headers)
+        except errors.Unavailable as cause:
             raise Failure(f"{self.address}: {cause}", name="Unreachable") from None
         if 300 <= answer.status < 400:
-            where = answer.headers.get("Location", "")
+            where = quoted(answer.headers.get("Location", ""))
             raise Failure(f"{self.address} sends its clients elsewhere", advice=f"give that address: {where}")
         try:
-            body = json.loads(answer.data)
+            body = json.loads(answer.body)
         except (ValueError, RecursionError):
             body = None
         if not isinstance(body, dict):
@@ -82,9 +68,7 @@ class SourceVault:
         if answer.status == 404:
             return body.get("data")  # of a deleted version
         if answer.status != 200:
-            texts = body.get("errors")
-            told = "; ".join(map(str, texts)) if isinstance(texts, list) else ""
-            raise Refused(answer.status, printable(told).strip() or f"status {answer.status}")
+            raise Refused(answer.status, error_text(answer.body) or f"status {answer.status}")
         return body.get("data")
 
     def object(self, path: str, **query: Any) -> Mapping[str, Any]:
@@ -113,7 +97,4 @@ def read_token(file: str | None) -> str:
     home = Path.home() / ".vault-token"
     if file is None and "VAULT_TOKEN" not in os.environ and home.is_file():
         file = str(home)
-    token = read_secret(file, "VAULT_TOKEN", "token").strip()
-    if not token or not token.isascii() or not token.isprintable() or " " in token:
-        raise Failure("what was given is not a token", advice="--token-file names a file with only the token")
-    return token
+    return read_server_token(file, "VAULT_TOKEN")

@@ -16,7 +16,7 @@ The frame checks the address against `token_bound_cidrs`, finds the identity, cr
 limits of the mount, and writes the audit record.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
@@ -152,6 +152,7 @@ class Fetch(Protocol):
         ca_pem: str = "",
         form: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
+        proxy_url: str = "",
     ) -> Fetched:
         """Sends a GET, or a POST of `form`, bounded in time and size. Raises Unavailable if that fails."""
 
@@ -188,6 +189,7 @@ class MethodContext(NamedTuple):
     work: Executor = run_inline
     fetch: Fetch = no_fetch
     login_work: Executor = run_inline
+    require_level: Callable[[int], Awaitable[None]] | None = None  # that of the `Store`
 
     def tuned(self) -> Tuning:
         return self.mount().tuning

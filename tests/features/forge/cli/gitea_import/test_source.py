@@ -2,10 +2,10 @@
 
 import click
 import pytest
-import urllib3
 
 from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.gitea_import.source import Source
+from aspenfs.outgoing.command_client import Answer
 from tests.features.forge.gitea_answers import TOKEN, FakeGitea
 from tests.features.forge.gits import PLAIN
 
@@ -53,7 +53,7 @@ def test_the_token_follows_no_redirect_and_is_never_printed(gitea, tmp_path):
 @pytest.mark.parametrize("page", ["issues", "pulls/3", "src/branch/main"])
 def test_the_address_of_a_page_within_the_repository_gets_a_hint(gitea, monkeypatch, page):
     source = Source(f"{gitea.url}/{page}", None, print)
-    monkeypatch.setattr(source, "_request", lambda _: (urllib3.HTTPResponse(status=404), b"Not found."))
+    monkeypatch.setattr(source, "_request", lambda _: Answer(404, "Not Found", {}, b"Not found."))
     with pytest.raises(Failure) as raised:
         source.get()
     assert "ends with OWNER/NAME" in raised.value.advice

@@ -19,6 +19,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     MountPaths,
 )
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
+from aspenfs.outgoing.command_client import HttpClient
 from tests.features.secrets.core.transit.api import Api
 
 
@@ -43,8 +44,7 @@ def test_a_full_disk_ends_the_import() -> None:
 def test_a_sealed_source_ends_the_import_and_plain_http_gets_a_warning(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pool = Mock(request=Mock(return_value=Mock(status=503, data=b"{}")))
-    monkeypatch.setattr("urllib3.HTTPConnectionPool", Mock(return_value=pool))
+    monkeypatch.setattr(HttpClient, "request", Mock(return_value=Mock(status=503, body=b"{}")))
     with pytest.raises(Failure, match="is sealed"):
         SourceVault("http://vault.invalid", "token", None).read("sys/mounts")
     assert "the network sees token and secrets" in capsys.readouterr().err

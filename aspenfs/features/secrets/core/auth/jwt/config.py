@@ -13,12 +13,13 @@ from aspenfs.features.secrets.core.auth.jwt import signatures
 from aspenfs.features.secrets.core.request import JSON
 from aspenfs.features.secrets.core.schema import Fields
 from aspenfs.host.loopback import is_loopback
+from aspenfs.outgoing.url import parse_proxy, parse_url
 
 PAIRS_MAX: Final = 8  # a login may wait for each
 URL_CHARS_MAX: Final = 2000
 _TEXTS: Final = (
     "bound_issuer default_role jwks_ca_pem jwks_url oidc_client_id oidc_client_secret oidc_discovery_ca_pem "
-    "oidc_discovery_url"
+    "oidc_discovery_url proxy_url"
 )
 FIELDS: Final = Fields(
     f"{_TEXTS} jwt_supported_algs jwt_validation_pubkeys",
@@ -40,7 +41,7 @@ _FIXED: Final[JSON] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class JwtConfig:
-    """A stored configuration. The fields have Vault's names."""
+    """A stored configuration. The fields have Vault's names; `proxy_url` is our own."""
 
     bound_issuer: str
     default_role: str
@@ -53,6 +54,7 @@ class JwtConfig:
     oidc_client_secret: str
     oidc_discovery_ca_pem: str
     oidc_discovery_url: str
+    proxy_url: str = ""
 
     @property
     def issuer(self) -> str:
@@ -66,9 +68,11 @@ class JwtConfig:
         return [(self.jwks_url, self.jwks_ca_pem)] if self.jwks_url else pairs
 
     def shown(self) -> JSON:
-        return {name: value for name, value in asdict(self).items() if name != "oidc_client_secret"} | {
-            **_FIXED
-        }
+        shown = {**asdict(self), **_FIXED}
+        del shown["oidc_client_secret"]
+        if shown.pop("proxy_url"):  # it may have a password
+            shown["proxy_url"] = f"http://{parse_url(self.proxy_url).authority}"
+        return shown
 
 
 def parse(data: JSON) -> JwtConfig:
@@ -100,6 +104,10 @@ def parse(data: JSON) -> JwtConfig:
         raise errors.InvalidArgument(f"jwt_supported_algs: may have {', '.join(signatures.ALGORITHMS)}")
     if len(config.jwt_validation_pubkeys) > signatures.KEYS_MAX:
         raise errors.InvalidArgument(f"jwt_validation_pubkeys: may have {signatures.KEYS_MAX} keys")
+    if config.proxy_url:
+        parse_proxy(config.proxy_url, "proxy_url")
+        if config.jwt_validation_pubkeys:
+            raise errors.InvalidArgument("proxy_url: nothing is fetched with jwt_validation_pubkeys")
     for url, ca_pem in config.key_sets:
         _check_source("jwks", url, ca_pem)
     if config.oidc_discovery_url:

@@ -5,7 +5,7 @@ copy is old, or if no key fits its token. Either way a document is fetched by on
 again within a pause, whatever callers send. The network is behind `Fetch`.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.auth.jwt.config import JwtConfig, is_safe_url
 from aspenfs.features.secrets.core.auth.method import Fetched, LoginRefusal, MethodContext
 from aspenfs.features.secrets.core.request import JSON
 from aspenfs.host import strict_json
+from aspenfs.outgoing.server_errors import error_text
 
 FRESH_NS: Final = 300 * 10**9  # for so long a key counts after its issuer has withdrawn it
 PAUSE_NS: Final = 10 * 10**9  # between two fetches of a document; a new key may be refused for so long
@@ -72,6 +73,7 @@ class Issuer:
 
     def __init__(self, context: MethodContext, config: JwtConfig) -> None:
         self.config, self._context = config, context
+        self.fetch = partial(context.fetch, proxy_url=config.proxy_url) if config.proxy_url else context.fetch
         self._static = [
             signatures.from_pem(pem, config.jwt_supported_algs) for pem in config.jwt_validation_pubkeys
         ]
@@ -109,7 +111,7 @@ class Issuer:
     async def _discover(self) -> Provider:
         url = self.config.oidc_discovery_url
         place = f"{url.rstrip('/')}/.well-known/openid-configuration"
-        document = json_of(place, await self._context.fetch(place, ca_pem=self.config.oidc_discovery_ca_pem))
+        document = json_of(place, await self.fetch(place, ca_pem=self.config.oidc_discovery_ca_pem))
         if document.get("issuer") != url:
             named = ascii(document.get("issuer"))[:200]
             raise errors.Unavailable(f"{place} names the issuer {named}, which must be oidc_discovery_url")
@@ -138,17 +140,19 @@ class Issuer:
         return await self._keys(provider.jwks_uri, self.config.oidc_discovery_ca_pem)
 
     async def _keys(self, url: str, ca_pem: str) -> Keys:
-        document = json_of(url, await self._context.fetch(url, ca_pem=ca_pem))
+        document = json_of(url, await self.fetch(url, ca_pem=ca_pem))
         return await self._context.work(
             partial(signatures.from_jwks, document, self.config.jwt_supported_algs)
         )
 
 
-def json_of(url: str, answer: Fetched) -> JSON:
-    """Returns the object in a successful answer. Raises Unavailable, without quoting it, for any other."""
+def json_of(url: str, answer: Fetched, secrets: Iterable[str] = ()) -> JSON:
+    """Returns the object in a successful answer. Raises Unavailable, without `secrets`, for any other."""
     if answer.status != 200:
-        advice = "; redirects are not followed" if 300 <= answer.status < 400 else ""
-        raise errors.Unavailable(f"{url} answers HTTP {answer.status}{advice}")
+        said = (
+            "redirects are not followed" if 300 <= answer.status < 400 else error_text(answer.body, secrets)
+        )
+        raise errors.Unavailable(f"{url} answers HTTP {answer.status}{said and '; '}{said}")
     try:
         document = strict_json.loads(answer.body)
     except ValueError:

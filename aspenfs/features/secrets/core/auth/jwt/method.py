@@ -28,6 +28,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
+from aspenfs.kv.levels import ISSUER_PROXY
 from aspenfs.kv.retry import Retry
 
 _CONFIG: Final = "config"
@@ -125,9 +126,14 @@ class JwtMethod:
 
     async def _configure(self, data: JSON) -> SecretsResponse:
         issuer = Issuer(self._context, config.parse(data))
+        stored = asdict(issuer.config)
+        if not issuer.config.proxy_url:
+            del stored["proxy_url"]  # older releases cannot read a row that has it
+        elif self._context.require_level:
+            await self._context.require_level(ISSUER_PROXY)
         await issuer.check()
         await self._flow.prepare()
-        revision = await self._storage.commit({_CONFIG: json.dumps(asdict(issuer.config)).encode()})
+        revision = await self._storage.commit({_CONFIG: json.dumps(stored).encode()})
         self._known = revision, issuer
         return DONE
 

@@ -109,10 +109,10 @@ class OidcFlow:
         self._exchanges += 1
         try:
             provider = await issuer.provider()
-            tokens = await self._exchange(issuer.config, provider, begun, code)
+            tokens = await self._exchange(issuer, provider, begun, code)
             found = await issuer.verify(str(tokens.get("id_token")))
             await self._check_id_token(issuer.config, role, begun, found)
-            return {**await self._user_info(issuer.config, provider, tokens, found["sub"]), **found}
+            return {**await self._user_info(issuer, provider, tokens, found["sub"]), **found}
         finally:
             self._exchanges -= 1
 
@@ -129,22 +129,24 @@ class OidcFlow:
         while page := list(islice(takewhile(end.__gt__, storage.walk(_USED)), limits.TXN_OPS_MAX)):
             await storage.commit(dict.fromkeys(page))
 
-    async def _exchange(self, config: JwtConfig, provider: Provider, begun: BegunLogin, code: str) -> JSON:
+    async def _exchange(self, issuer: Issuer, provider: Provider, begun: BegunLogin, code: str) -> JSON:
         form = {
             "grant_type": "authorization_code",
             "code": code,
             "code_verifier": _text(await self._derive("verifier", begun.seed)),
             "redirect_uri": begun.redirect_uri,
         }
-        client, secret, headers = config.oidc_client_id, config.oidc_client_secret, {}
+        client, secret, headers = issuer.config.oidc_client_id, issuer.config.oidc_client_secret, {}
         if secret and not provider.wants_secret_in_form:  # RFC 6749 §2.3.1
             login = f"{quote_plus(client)}:{quote_plus(secret)}"
             headers["authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
         else:
             form |= {"client_id": client, **({"client_secret": secret} if secret else {})}
-        url, ca_pem = provider.token_endpoint, config.oidc_discovery_ca_pem
+        url, ca_pem = provider.token_endpoint, issuer.config.oidc_discovery_ca_pem
+        basic = headers.get("authorization", "").removeprefix("Basic ")
+        hidden = secret, quote_plus(secret), basic, form["code_verifier"], code
         try:
-            return json_of(url, await self._context.fetch(url, ca_pem=ca_pem, form=form, headers=headers))
+            return json_of(url, await issuer.fetch(url, ca_pem=ca_pem, form=form, headers=headers), hidden)
         except errors.Unavailable as error:
             raise LoginRefusal(f"the code could not be exchanged: {error}") from None
 
@@ -164,13 +166,13 @@ class OidcFlow:
         if role.max_age and (claims.time_s(found, "auth_time") or 0) < oldest_s:
             raise LoginRefusal("the user has signed in longer ago than the role's max_age")
 
-    async def _user_info(self, config: JwtConfig, provider: Provider, tokens: JSON, subject: str) -> JSON:
+    async def _user_info(self, issuer: Issuer, provider: Provider, tokens: JSON, subject: str) -> JSON:
         """Returns the claims of UserInfo, or none if that fails. A role that needs one then refuses."""
         url, token = provider.userinfo_endpoint, tokens.get("access_token")
         if url and isinstance(token, str):
             headers = {"authorization": f"Bearer {token}"}
             with suppress(errors.Unavailable):
-                answer = await self._context.fetch(url, ca_pem=config.oidc_discovery_ca_pem, headers=headers)
+                answer = await issuer.fetch(url, ca_pem=issuer.config.oidc_discovery_ca_pem, headers=headers)
                 if (found := json_of(url, answer)).get("sub") == subject:  # Core §5.3.2
                     return found
         return {}

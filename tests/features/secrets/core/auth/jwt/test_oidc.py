@@ -1,5 +1,6 @@
 """The login in a browser, with the issuer playing the browser too."""
 
+import json
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
@@ -10,6 +11,8 @@ from aspenfs.features.secrets.core.auth.jwt.oidc import EXCHANGES_MAX
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import Node, configured
 from tests.features.secrets.issuer import CLIENT_ID, Issuer, SigningKey
+from tests.outgoing.certificates import private_ca
+from tests.outgoing.proxy import proxying
 
 BACK = "http://localhost:8250/oidc/callback"
 PAGE = "https://aspen.example.net/back"
@@ -177,3 +180,47 @@ async def test_callbacks_that_wait_for_the_provider_are_bounded():
                 nursery.cancel_scope.cancel()
         issuer.running.set()
         assert await callback(node, back)
+
+
+@in_trio
+async def test_the_trail_has_the_providers_error_without_the_secret_that_it_echoes():
+    async with configured() as (node, issuer):
+        await node.role(**ROLE)
+        said = {"error": "invalid_client", "error_description": f"{issuer.client_secret} has\nexpired\x1b"}
+        issuer.answers["/token"] = 401, said | {"other": "private"}
+        reason = await node.refusal(sign_in(node, issuer))
+        assert reason.endswith(r"HTTP 401; invalid_client; … has expired\x1b")
+
+
+@in_trio
+async def test_each_request_of_a_login_takes_the_configured_proxy(tmp_path):
+    ca = private_ca(tmp_path)
+    async with configured() as (node, _):
+        with Issuer(now=node.now, certificate=tmp_path / "host") as issuer, proxying() as proxy:
+            issuer.url, place = (
+                issuer.url.replace("localhost", "far.invalid"),
+                f"127.0.0.1:{proxy.server_port}",
+            )
+            config = issuer.browser_config() | {"oidc_discovery_ca_pem": ca.read_text()}
+            for url, cause in ((f"http://{place}", "HTTP 407"), (f"socks5://{place}", "must be http://")):
+                with pytest.raises(errors.InvalidArgument, match=cause):
+                    await node.configure(**config, proxy_url=url)
+            await node.configure(**config, proxy_url=f"http://ann:p%40ss@{place}")
+            await node.role(**ROLE, bound_claims={"groups": "ops"})
+            assert await sign_in(node, issuer)
+            assert (await node("read", "auth/jwt/config")).data["proxy_url"] == f"http://{place}"
+
+
+@in_trio
+async def test_older_releases_can_read_the_configuration_until_they_are_gone(monkeypatch):
+    async def at_level_4(_, level):
+        if level > 4:
+            raise errors.UpgradeNeeded
+
+    monkeypatch.setattr("aspenfs.kv.memory_store.MemoryStore.require_level", at_level_4)
+    async with configured() as (node, issuer):
+        with pytest.raises(errors.UpgradeNeeded):
+            await node.configure(**issuer.browser_config(), proxy_url="http://127.0.0.1:3128")
+        opened = node.core.opened()
+        row = await opened.storage_of((await opened.mounts.table())["auth/jwt"]).get("config")
+        assert "proxy_url" not in json.loads(row.value)

@@ -1,6 +1,6 @@
 import time
 
-from aspenfs.host.retry_after import retry_after_s
+from aspenfs.outgoing.retry_after import retry_after_s
 
 
 def test_retry_after_is_seconds_or_a_date() -> None:
