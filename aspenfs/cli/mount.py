@@ -41,6 +41,7 @@ from aspenfs.fuse import mounts
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory, runtime_path
+from aspenfs.host.python_child import module_command
 
 FILE_SYSTEM_TYPE = "fuse.aspen"
 FUSE_DEVICE = "/dev/fuse"
@@ -296,10 +297,7 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
             "nsenter",
             f"--mount={path}",
             "--wd=/",
-            sys.executable,
-            "-P",
-            "-m",
-            "aspenfs.cli.mount",
+            *module_command("aspenfs.cli.mount"),
             arguments.spec,
             os.path.abspath(arguments.mountpoint),
             *(word for word, is_given in given.items() if is_given),
@@ -592,12 +590,11 @@ def _finish_swap(directory: StateDirectory) -> None:
 
 
 def _daemon_command() -> list[str]:
-    # -P: the current directory has no business in the module path of a daemon.
-    return [sys.executable, "-P", "-m", "aspenfs.cli.daemon"]
+    return module_command("aspenfs.cli.daemon")
 
 
 def _keeper_command() -> list[str]:
-    return [sys.executable, "-P", "-m", "aspenfs.cli.keeper"]
+    return module_command("aspenfs.cli.keeper")
 
 
 def plan(options: MountOptions) -> Plan:

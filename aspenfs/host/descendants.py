@@ -7,7 +7,6 @@ import this file at each start, so it uses only the standard library.
 import ctypes
 import os
 import signal
-import sys
 import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -15,13 +14,6 @@ from contextlib import suppress
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _LOOK_S = 0.02
 _prctl = ctypes.CDLL(None).prctl
-
-
-def python_command(module: str) -> list[str]:
-    """Returns the command that runs `main` of a module of aspenfs, quickly and whatever the environment."""
-    root = __file__.rsplit("/", __name__.count(".") + 1)[0]
-    script = f"import sys; sys.path.append({root!a}); from {module} import main; main()"
-    return [sys.executable, "-I", "-S", "-c", script]
 
 
 def adopt() -> None:

@@ -10,7 +10,6 @@ import importlib.util
 import json
 import logging
 import math
-import os
 import socket
 import subprocess
 import sys
@@ -23,7 +22,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.host import installation_guard, installed
+from aspenfs.host import installed, python_child
 from aspenfs.limits import PEER_CONNECT_S
 
 log = logging.getLogger(__name__)
@@ -32,7 +31,6 @@ _ANSWER_S: Final = 20.0  # also for a start on a busy host; a tunnel that takes 
 _START_S_MIN: Final = 1.0  # between two starts
 _AGAIN_S: Final = 0.25  # between two attempts to listen again
 _MESSAGE_BYTES_MAX: Final = 1024
-_ENVIRONMENT: Final = ("PYTHON", "LD_", "HOME")  # prefixes; other variables may hold credentials
 
 MISSING: Final = "an iroh: address needs the extra aspenfs[iroh], which this host lacks"
 
@@ -85,18 +83,10 @@ class _Tunnel:
         require()
         time.sleep(max(0, self._started_s + _START_S_MIN - time.monotonic()))
         self._started_s = time.monotonic()
-        installation_guard.check()
+        child = python_child.prepare(f"{__package__}.process")
         control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        with theirs:
-            process = subprocess.Popen(
-                [sys.executable, "-P", "-m", f"{__package__}.process"],
-                stdin=theirs.fileno(),  # it ends when `control` closes, also after a crash of this process
-                stdout=subprocess.DEVNULL,
-                env={name: value for name, value in os.environ.items() if name.startswith(_ENVIRONMENT)},
-                cwd="/",
-                start_new_session=True,
-            )
-        return process, control
+        with theirs:  # it exits when `control` closes, also after a crash of this process
+            return subprocess.Popen(**child, stdin=theirs.fileno(), stdout=subprocess.DEVNULL), control
 
 
 _tunnel: Final = _Tunnel()

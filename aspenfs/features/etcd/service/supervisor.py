@@ -8,7 +8,6 @@ import errno
 import logging
 import socket
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -17,7 +16,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.peers import addresses
-from aspenfs.host import installation_guard
+from aspenfs.host import children, python_child
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.web.certificate import ReloadingCertificate
@@ -71,25 +70,16 @@ class EtcdSupervisor:
                 await trio.sleep(pause_s)
 
     async def _run_process(self) -> int:
-        installation_guard.check()
         descriptor = self._listener.fileno()
-        arguments = [f"{__package__}.process", str(descriptor), str(self._control_socket), *self._tls]
-        process = await trio.lowlevel.open_process(
-            [sys.executable, "-P", "-m", *arguments],
-            stdin=subprocess.PIPE,  # the process ends when this closes, also after a crash of the daemon
-            pass_fds=[descriptor],
-            cwd="/",
-            start_new_session=True,
-        )
+        arguments = descriptor, self._control_socket, *self._tls
+        child = python_child.prepare(f"{__package__}.process", *arguments, variables=["GRPC_"])
+        # The process exits when its stdin closes, also after a crash of the daemon.
+        process = await children.start(**child, stdin=subprocess.PIPE, pass_fds=[descriptor])
         self._failure = ""
-        assert process.stdin is not None
         try:
             return await process.wait()
         finally:
-            process.kill()
-            with trio.CancelScope(shield=True):
-                await process.stdin.aclose()
-                await process.wait()
+            await children.end(process)
 
     def problems(self) -> Sequence[ClusterProblem]:
         if not self._failure:

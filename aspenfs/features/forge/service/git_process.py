@@ -14,6 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitOutput
 from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
+from aspenfs.host import children
 from aspenfs.limits import GIB, KIB, MIB
 
 MEMORY_BYTES_MAX: Final = 4 * GIB  # of a process's heap: the largest object, its base and its delta
@@ -94,14 +95,14 @@ async def stream_git(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_keep_stderr, process, stderr)
                 if isinstance(stdin, bytes):
-                    nursery.start_soon(_feed, process, stdin)
+                    nursery.start_soon(children.feed, process, stdin)
                 while data := await process.stdout.receive_some(_READ_BYTES):
                     await sink(bytes(data))
             return await process.wait(), stderr.decode(errors="replace")
     except ExceptionGroup as group:
         raise group.exceptions[0] from None  # that of `sink`
     finally:
-        await _end(process)
+        await children.end(process)
     raise errors.Busy(f"git was ended after {timeout_s} s: do this in a clone")
 
 
@@ -138,11 +139,10 @@ async def _start(
     path: Path, arguments: Sequence[str | bytes], stdin: bytes | IO[bytes], environment: Mapping[str, str]
 ) -> trio.Process:
     try:
-        return await trio.lowlevel.open_process(
+        return await children.start(
             ["git", *arguments],
             cwd=path,
             env={**plain_environment(path), **environment},
-            process_group=0,
             stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -153,13 +153,6 @@ async def _start(
         raise errors.Overloaded(f"this host cannot start git: {error.strerror}") from None
 
 
-async def _feed(process: trio.Process, data: bytes) -> None:
-    assert process.stdin is not None
-    with suppress(trio.BrokenResourceError):  # git has ended, and its exit code says why
-        async with process.stdin:
-            await process.stdin.send_all(data)
-
-
 async def _keep_stderr(process: trio.Process, kept: bytearray) -> None:
     assert process.stderr is not None
     async for data in process.stderr:
@@ -167,26 +160,20 @@ async def _keep_stderr(process: trio.Process, kept: bytearray) -> None:
         del kept[:-STDERR_BYTES_MAX]
 
 
-async def _end(process: trio.Process) -> None:
-    with trio.CancelScope(shield=True):
-        if process.returncode is None:  # not reaped, so the number of its group is still its own
-            os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-        for pipe in (process.stdin, process.stdout, process.stderr):
-            if pipe is not None:
-                await pipe.aclose()
-
-
 async def run_with_rlimits(
-    command: Sequence[str], directory: Path, input_bytes: int, descriptors: Sequence[int] = ()
+    command: Sequence[str],
+    directory: Path,
+    input_bytes: int,
+    descriptors: Sequence[int] = (),
+    variables: Mapping[str, str] = {},
 ) -> list[str]:
     """Runs a command with limits that grow with `input_bytes`. Returns its error lines, or [] on success.
 
     It is for untrusted input, of which a few bytes can inflate to gigabytes. Raises FileNotFoundError if the
     program does not exist, and NoSpace if the disk is full.
     """
-    environment = {**plain_environment(directory), "GIT_ALLOC_LIMIT": str(OBJECT_BYTES_MAX + 1)}
-    process = await trio.lowlevel.open_process(
+    environment = {**plain_environment(directory), "GIT_ALLOC_LIMIT": str(OBJECT_BYTES_MAX + 1), **variables}
+    process = await children.start(
         command,
         cwd=directory,
         env=environment,
@@ -210,10 +197,7 @@ async def run_with_rlimits(
             printed = (printed + data)[-STDERR_BYTES_MAX:]
         code = await process.wait()
     finally:
-        with trio.CancelScope(shield=True):
-            process.kill()
-            await process.wait()
-            await process.stderr.aclose()
+        await children.end(process)
     if not code:
         return []
     if code in (-signal.SIGKILL, -signal.SIGXCPU):

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Protocol, Self
@@ -23,7 +23,7 @@ from aspenfs.features.forge.core.objects.pack_format import TYPES, GitObject, Pa
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.rows import OBJECT_BYTES
 from aspenfs.features.forge.service.git_process import run_with_rlimits
-from aspenfs.host import installation_guard
+from aspenfs.host import python_child
 from aspenfs.limits import GIB
 
 INFLATED_BYTES_MAX: Final = 2 * GIB  # of all entries of any pack, and
@@ -82,7 +82,7 @@ async def index_pack(pack: DescriptorSource, directory: Path) -> bytes:
         try:
             await _run([*_INDEX_PACK, "-o", str(target), path_of(pack)], pack, directory)
         except FileNotFoundError:
-            await _run([*_reader(), "index", path_of(pack), str(target)], pack, directory)
+            await _run_reader("index", pack, target)
         index = await trio.Path(target).read_bytes()
     allowed = INFLATED_BYTES_MAX + INFLATION_MAX * pack.size
     if pack.size * _ZLIB_INFLATION_MAX > allowed:
@@ -93,9 +93,9 @@ async def index_pack(pack: DescriptorSource, directory: Path) -> bytes:
     return index
 
 
-def _reader() -> list[str]:
-    installation_guard.check()
-    return [sys.executable, "-m", "aspenfs.features.forge.service.pack_reader"]
+async def _run_reader(job: str, pack: DescriptorSource, target: Path) -> None:
+    child = python_child.prepare(f"{__package__}.pack_reader", job, path_of(pack), target)
+    await _run(child["args"], pack, target.parent, child["env"])
 
 
 async def links_of_pack(pack: DescriptorSource, directory: Path) -> Collection[bytes]:
@@ -104,7 +104,7 @@ async def links_of_pack(pack: DescriptorSource, directory: Path) -> Collection[b
     if objects is not None:
         return await trio.to_thread.run_sync(links_out_of, [one.found for one in objects])
     with _target(directory) as target:
-        await _run([*_reader(), "links", path_of(pack), str(target)], pack, directory)
+        await _run_reader("links", pack, target)
         names = await trio.Path(target).read_bytes()
     return [names[at : at + OBJECT_BYTES] for at in range(0, len(names), OBJECT_BYTES)]
 
@@ -139,8 +139,10 @@ def _target(directory: Path) -> Iterator[Path]:
         path.unlink(missing_ok=True)
 
 
-async def _run(command: list[str], pack: DescriptorSource, directory: Path) -> None:
-    faults = await run_with_rlimits(command, directory, pack.size, [pack.descriptor()])
+async def _run(
+    command: list[str], pack: DescriptorSource, directory: Path, variables: Mapping[str, str] = {}
+) -> None:
+    faults = await run_with_rlimits(command, directory, pack.size, [pack.descriptor()], variables)
     if not faults:
         return
     if over := _OVER_LIMIT.search(faults[-1]):

@@ -17,7 +17,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, supervisor
-from aspenfs.host import descendants, installation_guard
+from aspenfs.host import children, python_child
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SUPERVISOR_MODULES: Final = (  # all that it imports of this installation, apart from their packages
@@ -58,7 +58,6 @@ async def run(
     """Runs the command for one delivery, under a supervisor process. When cancelled, it ends the program
     first.
     """
-    installation_guard.check_modules(SUPERVISOR_MODULES)
     user = account.entry
     environment = {
         "PATH": PATH,
@@ -75,22 +74,16 @@ async def run(
     line, other_end = trio.socket.socketpair()
     with line:
         with other_end:
-            terms = (
-                other_end.fileno(),
-                timeout_s,
-                user.pw_uid,
-                user.pw_gid,
-                " ".join(map(str, account.groups)),
-            )
-            process = await trio.lowlevel.open_process(
-                [*descendants.python_command(supervisor.__name__), *map(str, terms), *command],
+            groups = " ".join(map(str, account.groups))
+            terms = other_end.fileno(), timeout_s, user.pw_uid, user.pw_gid, groups, *command
+            process = await children.start(
+                **python_child.prepare_bare(
+                    supervisor.__name__, *terms, imports=SUPERVISOR_MODULES, env=environment
+                ),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                cwd="/",
-                env=environment,
                 pass_fds=[other_end.fileno()],
-                start_new_session=True,
             )
         try:
             return await _attend(process, line, delivery.body + b"\n", timeout_s)
@@ -108,12 +101,6 @@ async def _attend(
 ) -> DeliveryOutcome:
     output = bytearray()
 
-    async def feed() -> None:
-        assert process.stdin is not None
-        with suppress(trio.BrokenResourceError):  # a program need not read the event
-            async with process.stdin:
-                await process.stdin.send_all(body)
-
     async def keep() -> None:
         assert process.stdout is not None
         async for data in process.stdout:
@@ -123,7 +110,7 @@ async def _attend(
 
     verdict = "the program does not end, although it was killed"
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(feed)
+        nursery.start_soon(children.feed, process, body)
         nursery.start_soon(keep)
         with trio.move_on_after(timeout_s + 10 * supervisor.GRACE_S):
             verdict = os.fsdecode(await line.recv(OUTPUT_BYTES_MAX)) or "the program's supervisor has died"

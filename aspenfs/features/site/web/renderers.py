@@ -8,14 +8,13 @@ import logging
 import pickle
 import struct
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import trio
 
 from aspenfs import errors
-from aspenfs.host import installation_guard
+from aspenfs.host import children, python_child
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +30,7 @@ class RendererPool:
     """
 
     def __init__(self, packages: Sequence[str]) -> None:
-        self._command = [sys.executable, "-P", "-m", f"{__package__}.process", *packages]
+        self._packages = packages
         self._turns = trio.Semaphore(PROCESSES_MAX)
         self._idle: list[trio.Process] = []
 
@@ -44,16 +43,14 @@ class RendererPool:
                     is_new = not self._idle
                     try:
                         return await self._ask(await self._start() if is_new else self._idle.pop(), request)
-                    except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
+                    except (trio.BrokenResourceError, trio.ClosedResourceError, OSError, EOFError) as error:
                         if is_new:  # an idle one may just have ended
                             raise _failure(repr(error)) from error
         raise errors.Overloaded("this host is too busy to render the page: try again, or use another host")
 
     async def _start(self) -> trio.Process:
-        installation_guard.check()
-        process = await trio.lowlevel.open_process(
-            self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd="/", start_new_session=True
-        )
+        child = python_child.prepare(f"{__package__}.process", *self._packages)
+        process = await children.start(**child, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         trio.lowlevel.spawn_system_task(_reap, process)
         return process
 
@@ -61,8 +58,8 @@ class RendererPool:
         assert process.stdio is not None
         try:
             await process.stdio.send_all(request)
-            succeeded, size = _HEAD.unpack(await _receive(process.stdio, _HEAD.size))
-            answer = await _receive(process.stdio, size)
+            succeeded, size = _HEAD.unpack(await children.receive(process.stdio, _HEAD.size))
+            answer = await children.receive(process.stdio, size)
         except BaseException:
             process.kill()  # else the next visitor would get the rest of this answer
             raise
@@ -77,23 +74,9 @@ def _failure(cause: str) -> errors.Unavailable:
     return errors.Unavailable("the page cannot be rendered; the daemon's log has the cause")
 
 
-async def _receive(stream: trio.abc.ReceiveStream, size: int) -> bytes:
-    parts = []
-    while size:
-        parts.append(await stream.receive_some(min(size, 1 << 16)))
-        if not parts[-1]:
-            raise trio.BrokenResourceError("the rendering process has ended")
-        size -= len(parts[-1])
-    return b"".join(parts)
-
-
 async def _reap(process: trio.Process) -> None:
     """Waits for a rendering process so that it leaves no zombie, and kills it when the daemon stops."""
-    assert process.stdio is not None
     try:
         await process.wait()
     finally:
-        process.kill()
-        with trio.CancelScope(shield=True):
-            await process.wait()
-            await process.stdio.aclose()
+        await children.end(process)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import BinaryIO, Final, NoReturn
 
-from aspenfs.host import descendants, linux
+from aspenfs.host import descendants, linux, python_child
 
 _GRACE_S: Final = 2.0  # between SIGTERM and SIGKILL, for what finished commands have left running
 _CANNOT_EXECUTE: Final = 126  # as a shell reports it
@@ -37,10 +37,9 @@ class CommandSupervisor:
         self._line, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with other_end:
             group = os.getpgrp()  # 0: its leader is outside this pid namespace, so it cannot be joined
+            child = python_child.prepare_bare(__name__, group, env=None, cwd=None, start_new_session=False)
             self._process = subprocess.Popen(
-                [*descendants.python_command(__name__), str(group)],
-                stdin=other_end.fileno(),
-                process_group=0 if group else None,
+                **child, stdin=other_end.fileno(), process_group=0 if group else None
             )
 
     def close(self) -> None:

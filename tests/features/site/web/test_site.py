@@ -56,7 +56,7 @@ assert not {"jinja2", "pygments", "markdown_it", "nh3"} & set(sys.modules)
 
 
 @pytest.mark.parametrize(
-    ("package", "cause"), [("aspenfs.features.site.web", "TemplateNotFound"), ("missing", "ResourceError")]
+    ("package", "cause"), [("aspenfs.features.site.web", "TemplateNotFound"), ("missing", "rendering failed")]
 )
 def test_a_failure_of_the_renderer_is_logged_and_not_shown(
     caplog: pytest.LogCaptureFixture, package: str, cause: str

@@ -95,7 +95,3 @@ def main() -> None:
         (_write_zip if form == "zip" else _write_tar)(source, output)
         git.communicate()  # its padding
     sys.exit(git.returncode)
-
-
-if __name__ == "__main__":
-    main()

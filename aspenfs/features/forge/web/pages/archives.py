@@ -5,11 +5,8 @@ their pointers.
 """
 
 import logging
-import os
 import re
-import signal
 import subprocess
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -28,7 +25,7 @@ from aspenfs.features.forge.web.pages import archive_process
 from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.features.site.web.visit import status_of
-from aspenfs.host import installation_guard
+from aspenfs.host import children, python_child
 
 log = logging.getLogger(__name__)
 
@@ -65,50 +62,38 @@ async def _write_with_lfs(
     place: RepositoryVisit, commit: Commit, path: Path, arguments: list[str], sink: Sink
 ) -> int:
     """Runs `archive_process.py`, and answers its requests. Returns its exit code."""
-    installation_guard.check()
+    # In a session of its own, the kernel's autogroups would cancel its niceness.
+    child = python_child.prepare_bare(
+        archive_process.__name__,
+        NICENESS,
+        *arguments,
+        cwd=path,
+        env=plain_environment(path),
+        start_new_session=False,
+    )
     try:
-        process = await trio.lowlevel.open_process(
-            [sys.executable, "-I", archive_process.__file__, str(NICENESS), *arguments],
-            cwd=path,
-            env=plain_environment(path),
-            process_group=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        )
+        process = await children.start(**child, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     except OSError as error:
         raise errors.Overloaded(f"this host cannot start a process: {error.strerror}") from None
     assert process.stdio is not None
     try:
         with trio.move_on_after(LONG_S):
             async with trio.open_nursery() as nursery:
-                while head := await _receive(process.stdio, archive_process.FRAME.size):
-                    is_request, size = archive_process.FRAME.unpack(head)
-                    data = await _receive(process.stdio, size)
-                    if is_request:  # the process writes while it reads the object
-                        nursery.start_soon(_send_object, place, commit, data, process.stdio)
-                    else:
-                        await sink(data)
+                with suppress(EOFError):  # the exit code says whether the archive is whole
+                    while True:
+                        head = await children.receive(process.stdio, archive_process.FRAME.size)
+                        is_request, size = archive_process.FRAME.unpack(head)
+                        data = await children.receive(process.stdio, size)
+                        if is_request:  # the process writes while it reads the object
+                            nursery.start_soon(_send_object, place, commit, data, process.stdio)
+                        else:
+                            await sink(data)
             return await process.wait()
         return 1
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
     finally:
-        with trio.CancelScope(shield=True):
-            if process.returncode is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                await process.wait()
-            await process.stdio.aclose()
-
-
-async def _receive(stream: trio.abc.ReceiveStream, size: int) -> bytes:
-    """Returns `size` bytes, or none if the stream ends before."""
-    data = b""
-    while len(data) < size:
-        if not (piece := await stream.receive_some(size - len(data))):
-            return b""
-        data += piece
-    return data
+        await children.end(process)
 
 
 async def _send_object(place: RepositoryVisit, commit: Commit, path: bytes, to: trio.abc.SendStream) -> None:

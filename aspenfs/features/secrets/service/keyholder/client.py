@@ -7,7 +7,6 @@ import os
 import socket
 import struct
 import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -18,12 +17,13 @@ from aspenfs import errors
 from aspenfs.control.protocol import decode_error
 from aspenfs.features.secrets.core.seal.keyring import Derivation
 from aspenfs.features.secrets.service.keyholder import frames
-from aspenfs.host import installation_guard
+from aspenfs.host import children, python_child
 
 log = logging.getLogger(__name__)
 
 ANSWER_S: Final = 30  # for an answer that takes microseconds: then the process is taken for dead
 BATCH_KEYS_MAX: Final = 1_024  # row keys that callers derive together: a few ms of the key process
+_KEY_FILES: Final = ("SOPS_AGE_KEY_FILE", "CREDENTIALS_DIRECTORY")  # their paths may be relative
 
 
 class _Batch:
@@ -95,21 +95,11 @@ class KeyProcess:
             raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
 
     async def _start(self) -> None:
-        installation_guard.check()
+        child = python_child.prepare(f"{__package__}.process", os.getpid(), variables=_KEY_FILES, cwd=None)
         ours, theirs = socket.socketpair()
         with theirs:
             self._process = subprocess.Popen(  # noqa: ASYNC220 – fork and exec of a few milliseconds
-                [
-                    sys.executable,
-                    "-m",
-                    "aspenfs.features.secrets.service.keyholder.process",
-                    str(os.getpid()),
-                ],
-                stdin=theirs.fileno(),
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                close_fds=True,
-                env={name: value for name, value in os.environ.items() if name in _ENVIRONMENT},
+                **child, stdin=theirs.fileno(), stdout=subprocess.DEVNULL
             )
         self._stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
         try:
@@ -134,21 +124,13 @@ class KeyProcess:
             raise errors.Sealed from None
 
     async def _answer(self) -> Any:
-        body = await self._received(frames.length(await self._received(frames.LENGTH_BYTES)))
+        assert self._stream is not None
+        size = frames.length(await children.receive(self._stream, frames.LENGTH_BYTES))
+        body = await children.receive(self._stream, size)
         error, message, result, self.term, self.progress = frames.unpacked(body)
         if error:
             raise decode_error({"name": error, "message": message})
         return result
-
-    async def _received(self, size: int) -> bytes:
-        assert self._stream is not None
-        parts = b""
-        while len(parts) < size:
-            part = await self._stream.receive_some(size - len(parts))
-            if not part:
-                raise EOFError
-            parts = parts + part if parts else bytes(part)
-        return parts
 
     async def end(self) -> None:
         """Kills the key process, which destroys every key in it."""
@@ -161,7 +143,3 @@ class KeyProcess:
             if process is not None:
                 process.kill()
                 await trio.to_thread.run_sync(process.wait)
-
-
-_ENVIRONMENT: Final = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "LANG", "LC_ALL", "HOME", "SOPS_AGE_KEY_FILE",
-                       "CREDENTIALS_DIRECTORY")  # fmt: skip

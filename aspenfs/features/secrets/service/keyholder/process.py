@@ -140,6 +140,7 @@ def main() -> None:
         error, message = type(raised).__name__, str(raised)
     connection.sendall(frames.packed([error, message, None, 0, 0]))
     if not error:
+        os.dup2(1, 2)  # /dev/null: the log has why a start failed, but a later traceback might quote a key
         server.serve()
 
 

@@ -37,8 +37,8 @@ process.main()
 def test_each_request_gets_the_refusal_and_leaves_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
     children = []
 
-    def start(command: list[str], **options: Any) -> Any:
-        children.append(subprocess.Popen([sys.executable, "-c", UNPROTECTED, command[-1]], **options))
+    def start(args: list[str], **options: Any) -> Any:
+        children.append(subprocess.Popen([sys.executable, "-c", UNPROTECTED, args[-1]], **options))
         return children[-1]
 
     monkeypatch.setattr(client, "subprocess", Mock(Popen=start, DEVNULL=subprocess.DEVNULL))
