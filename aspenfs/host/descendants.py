@@ -8,7 +8,7 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
@@ -49,6 +49,10 @@ def find(spared: Collection[int] = ()) -> list[int]:
 
     Parents come first: a shell whose child ends before it would start its next command.
     """
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:  # the usual case needs no walk of /proc
+        return []
     children: dict[int, list[int]] = {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
@@ -70,15 +74,25 @@ def send(pids: Iterable[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def end(grace_s: float = 0, spared: Collection[int] = ()) -> None:
-    """Kills all descendants except `spared`; with `grace_s`, that long after a SIGTERM. It reaps nothing."""
-    deadline_s = time.monotonic() + grace_s
-    if grace_s and (left := find(spared)):
+def wait(timeout_s: float, living: Callable[[], list[int]]) -> None:
+    """Waits until `living` finds no process. A suspended host's time counts, as it does for a lease."""
+    deadline_s = time.clock_gettime(time.CLOCK_BOOTTIME) + timeout_s
+    while living() and (left_s := deadline_s - time.clock_gettime(time.CLOCK_BOOTTIME)) > 0:
+        time.sleep(min(left_s, _LOOK_S))
+
+
+def end(
+    grace_s: float = 0, spared: Collection[int] = (), living: Callable[[], list[int]] | None = None
+) -> None:
+    """Kills all descendants except `spared`, or those that `living` finds; with `grace_s`, that long after a
+    SIGTERM. It reaps nothing.
+    """
+    living = living or (lambda: find(spared))
+    if grace_s > 0 and (left := living()):
         send(left, signal.SIGTERM)
-        while time.monotonic() < deadline_s and find(spared):
-            time.sleep(_LOOK_S)
+        wait(grace_s, living)
     killed: set[int] = set()
     # Some may fork meanwhile. One that forks and ends during a walk of /proc hides its child from that walk.
-    while left := [pid for pid in find(spared) or find(spared) if pid not in killed]:
+    while left := [pid for pid in living() or living() if pid not in killed]:
         send(left, signal.SIGKILL)
         killed.update(left)

@@ -14,7 +14,7 @@ import trio
 
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.rows import DECLARATION, OWNER
-from aspenfs.features.hooks.service.supervisor import GRACE_S
+from aspenfs.host.supervisor import GRACE_S
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, put
 

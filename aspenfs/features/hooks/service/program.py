@@ -18,13 +18,14 @@ from aspenfs import errors
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, supervisor
 from aspenfs.host import children, python_child
+from aspenfs.host.supervisor import GRACE_S
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SUPERVISOR_MODULES: Final = (  # all that it imports of this installation, apart from their packages
     supervisor.__name__,
     "aspenfs.features.record",
     "aspenfs.host.descendants",
-    "aspenfs.host.linux",
+    "aspenfs.host.supervisor",
     "aspenfs.moved",
 )
 _READ_PAUSE_S: Final = 0.002  # a program that floods its output must not occupy the loop
@@ -90,7 +91,7 @@ async def run(
         finally:
             with suppress(OSError):
                 line.shutdown(socket.SHUT_RDWR)
-            with trio.move_on_after(2 * supervisor.GRACE_S, shield=True):
+            with trio.move_on_after(2 * GRACE_S, shield=True):
                 await process.wait()
             for pipe in filter(None, (process.stdin, process.stdout)):
                 await trio.aclose_forcefully(pipe)
@@ -112,7 +113,7 @@ async def _attend(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(children.feed, process, body)
         nursery.start_soon(keep)
-        with trio.move_on_after(timeout_s + 10 * supervisor.GRACE_S):
+        with trio.move_on_after(timeout_s + 10 * GRACE_S):
             verdict = os.fsdecode(await line.recv(OUTPUT_BYTES_MAX)) or "the program's supervisor has died"
         nursery.cancel_scope.relative_deadline = _DRAIN_S
     return DeliveryOutcome("" if verdict == supervisor.OK else verdict, bytes(output))

@@ -10,12 +10,10 @@ import contextlib
 import math
 import os
 import signal
-import subprocess
 import sys
 import threading
-import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NoReturn
 
 import click
@@ -33,13 +31,12 @@ from aspenfs.client.locks import (
 )
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.host import descendants
+from aspenfs.host.supervisor import GRACE_S, Exited, Signalled, Supervisor
 
 EXIT_TIMEOUT, EXIT_LOST, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127  # as timeout(1)
 _SIGNALLED: Final = 128
 _KILL_AT: Final = 0.95  # of a lease without a renewal: the command must be gone before the next holder starts
-_LOOK_S: Final = 0.05  # between two looks at processes that are ending
 _LINGER_S: Final = 1.0  # for what a command leaves running to end by itself, such as the `tee` of its output
-_GRACE_S: Final = 2.0  # from SIGTERM to SIGKILL for those
 _STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _PASSED_ON: Final = (
     signal.SIGHUP,
@@ -58,7 +55,7 @@ class LockRunner:
     """
 
     def __init__(self, claim: LockClaim, title: str) -> None:
-        self._claim, self._title = claim, title
+        self._claim, self._title, self._holder = claim, title, os.getpid()
         heeded = (number for number in _PASSED_ON if signal.getsignal(number) != signal.SIG_IGN)  # nohup(1)
         self._signals = {signal.SIGCHLD, *heeded}
 
@@ -119,10 +116,13 @@ class LockRunner:
 
         If the lock is lost, it ends the command and raises Failure.
         """
-        inherited, holder = descendants.find(), os.getpid()  # a shell may have left children to this process
+        inherited = descendants.find()  # a shell may have left children to this process
         descendants.adopt()
+        line, held = os.pipe()  # which stays open until this process exits
         if not (supervisor := os.fork()):
-            self._run_supervisor(holder, command, environment)
+            os.close(held)
+            self._run_supervisor(line, command, environment)
+        os.close(line)
         while (loss := self._loss()) is None:
             if (code := descendants.reap().get(supervisor)) is not None:
                 if code < 0:
@@ -136,52 +136,50 @@ class LockRunner:
                 os.kill(supervisor, received.si_signo)
         claim = self._claim
         grace_s = (_KILL_AT - max(claim.spent, LOST_AT)) * claim.ttl_s
-        _terminate(lambda: [pid for pid in descendants.find(inherited) if pid != supervisor], grace_s)
+        descendants.end(
+            grace_s, living=lambda: [pid for pid in descendants.find(inherited) if pid != supervisor]
+        )
         descendants.end(spared=inherited)
         raise loss
 
-    def _run_supervisor(
-        self, holder: int, command: Sequence[str], environment: Mapping[str, str]
-    ) -> NoReturn:
+    def _run_supervisor(self, line: int, command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
         """Starts and supervises the command in the forked child, then exits. Returning would release the
         parent's claim.
         """
         code = EXIT_LOST
         try:
-            descendants.adopt()
-            descendants.signal_at_death_of_parent(signal.SIGCHLD)
-            if os.getppid() == holder:
-                process = self._spawn(command, environment)
-                os.setpgid(0, 0)  # so it survives a SIGKILL to the whole job
-                code = self._supervise(holder, process.pid)
+            with Supervisor(line) as supervisor:
+                if os.getppid() == self._holder:
+                    pid = self._spawn(supervisor, command, environment)
+                    os.setpgid(0, 0)  # so it survives a SIGKILL to the whole job
+                    code = self._supervise(supervisor, pid)
         except Failure as failure:
             failure.show()
             code = failure.exit_code
         except BaseException:
             traceback.print_exc()
-            descendants.end()
         finally:
             os._exit(code)
 
-    def _supervise(self, holder: int, command: int) -> int:
+    def _supervise(self, supervisor: Supervisor, command: int) -> int:
         """Forwards signals to the command until it ends, then ends the processes that it left behind. Returns
         its exit code.
         """
-        is_stopped = False
-        while (code := descendants.reap().get(command)) is None:
-            if os.getppid() != holder:
-                descendants.end()
-                return EXIT_LOST
-            if (number := signal.sigwait(self._signals)) != signal.SIGCHLD:
-                is_stopped |= number in _STOPPING
-                descendants.send([command], number)
-        if is_stopped or code < 0:
-            _terminate(descendants.find, _GRACE_S)
+        is_stopped, events = False, supervisor.events(self._signals)
+        while isinstance(event := next(events), Signalled):
+            is_stopped |= event.number in _STOPPING
+            descendants.send([command], event.number)
+        if not isinstance(event, Exited):
+            descendants.end()
+            return EXIT_LOST
+        descendants.reap()
+        if is_stopped or event.code < 0:
+            supervisor.end(GRACE_S)
         else:
             # A daemon that the command has started on purpose has a session of its own.
-            _wait_until_gone(_in_session, _LINGER_S)
-            _terminate(_in_session, _GRACE_S)
-        return _as_in_a_shell(code)
+            descendants.wait(_LINGER_S, _in_session)
+            descendants.end(GRACE_S, living=_in_session)
+        return _as_in_a_shell(event.code)
 
     def _safe_s(self) -> float:
         """Returns the seconds until the lock must count as lost, unless its lease is renewed."""
@@ -204,7 +202,7 @@ class LockRunner:
         advice = "" if self._claim.failure else "see `aspen status`; a longer --ttl outlasts longer outages"
         return Failure(f"lost {self._title}: {cause}", advice=advice, exit_code=EXIT_LOST, name="LockLost")
 
-    def _spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+    def _spawn(self, supervisor: Supervisor, command: Sequence[str], environment: Mapping[str, str]) -> int:
         parent = os.getpid()
 
         def prepare() -> None:
@@ -212,7 +210,7 @@ class LockRunner:
             signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
 
         try:
-            return subprocess.Popen(
+            return supervisor.start(
                 command, env={**os.environ, **environment}, preexec_fn=prepare, close_fds=False
             )
         except OSError as error:
@@ -234,21 +232,3 @@ def _in_session() -> list[int]:
             if os.getsid(pid) == os.getsid(0):
                 found.append(pid)
     return found
-
-
-def _wait_until_gone(find: Callable[[], list[int]], seconds: float) -> None:
-    deadline_s = now_s() + seconds
-    while find() and (left_s := deadline_s - now_s()) > 0:
-        time.sleep(min(left_s, _LOOK_S))
-
-
-def _terminate(find: Callable[[], list[int]], grace_s: float) -> None:
-    """Sends SIGTERM to the processes that `find` returns, and SIGKILL to those that outlast `grace_s`."""
-    if not (found := find()):
-        return
-    descendants.send(found, signal.SIGTERM)
-    _wait_until_gone(find, grace_s)
-    killed: set[int] = set()
-    while left := [pid for pid in find() if pid not in killed]:  # some may fork meanwhile
-        descendants.send(left, signal.SIGKILL)
-        killed.update(left)

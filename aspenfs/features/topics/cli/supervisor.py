@@ -1,15 +1,12 @@
 """The supervisor process between `aspen topic consume --exec` and its commands, which ends them when the
 consumer ends.
 
-A killed consumer cannot end its commands, and they would run beside those of its successor. So the supervisor
-starts them, adopts their orphans, and ends them all when its socket to the consumer is closed. The commands
-are in the consumer's process group and keep its terminal; the supervisor has a group of its own, and so
-survives a signal to the consumer's group. This file imports little, so that the supervisor starts quickly.
+It ends them all when its socket to the consumer is closed. The commands are in the consumer's process group
+and keep its terminal; the supervisor has a group of its own, and so survives a signal to the consumer's.
 """
 
 import marshal
 import os
-import select
 import signal
 import socket
 import struct
@@ -20,8 +17,8 @@ from contextlib import suppress
 from typing import BinaryIO, Final, NoReturn
 
 from aspenfs.host import descendants, linux, python_child
+from aspenfs.host.supervisor import GRACE_S, Exited, Signalled, Supervisor
 
-_GRACE_S: Final = 2.0  # between SIGTERM and SIGKILL, for what finished commands have left running
 _CANNOT_EXECUTE: Final = 126  # as a shell reports it
 
 
@@ -91,55 +88,34 @@ def _in_memory(content: bytes) -> BinaryIO:
     return file
 
 
-def _start(order: int, stdin: int, group: int) -> "subprocess.Popen[bytes]":
-    """Starts the command that is serialised, with its environment, in the file descriptor `order`. Raises
-    OSError.
-    """
-    with open(order, "rb") as file, open(stdin, "rb"):
-        command, environment = marshal.loads(file.read())
-        shell = ["/bin/sh", "-c", command]
-        return subprocess.Popen(shell, stdin=stdin, env=environment, process_group=group or None)
-
-
-def _serve(line: socket.socket, group: int) -> bool:
+def _serve(supervisor: Supervisor, line: socket.socket, group: int) -> bool:
     """Runs the consumer's commands until its socket is closed. Returns whether a command is still running."""
-    running: dict[int, tuple[subprocess.Popen[bytes], int]] = {}  # with the pipe for its answer, by pid
-    received: set[int] = set()
-    woken, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
-    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda number, _: received.add(number))
+    pipes: dict[int, int] = {}  # for the answers, by pid
+    is_stopped = False
 
     def answer(pipe: int, code: int) -> None:
         with suppress(OSError), open(pipe, "wb") as file:
-            file.write(b"%d %d" % (code, bool(received - {signal.SIGCHLD})))
+            file.write(b"%d %d" % (code, is_stopped))
 
-    while True:
-        ready, _, _ = select.select([line.fileno(), woken], [], [])
-        if woken in ready:
-            os.read(woken, 4096)
-        for pid, code in descendants.reap().items():
-            if pid in running:
-                process, pipe = running.pop(pid)
-                process.returncode = code
-                answer(pipe, code)
-        if line.fileno() in ready:
-            _, files, _, _ = socket.recv_fds(line, 1, 3)
-            if not files:
-                return bool(running)
+    for event in supervisor.events((signal.SIGTERM, signal.SIGINT)):
+        if isinstance(event, Signalled):
+            is_stopped = True
+        elif isinstance(event, Exited):
+            answer(pipes.pop(event.pid), event.code)
+        elif files := socket.recv_fds(line, 1, 3)[1]:
             try:
-                process = _start(files[0], files[1], group)
-                running[process.pid] = process, files[2]
+                with open(files[0], "rb") as order, open(files[1], "rb") as stdin:
+                    command, environment = marshal.loads(order.read())
+                    shell = ["/bin/sh", "-c", command]
+                    pid = supervisor.start(shell, stdin=stdin, env=environment, process_group=group or None)
+                pipes[pid] = files[2]
             except OSError:
                 answer(files[2], _CANNOT_EXECUTE)
+        else:
+            break
+    return bool(pipes)
 
 
 def main() -> None:
-    descendants.adopt()
-    grace_s = 0.0
-    try:
-        if not _serve(socket.socket(fileno=0), int(sys.argv[1])):
-            grace_s = _GRACE_S
-    finally:
-        descendants.end(grace_s)
-        descendants.reap()
+    with Supervisor(0) as supervisor:
+        supervisor.end(0 if _serve(supervisor, socket.socket(fileno=0), int(sys.argv[1])) else GRACE_S)

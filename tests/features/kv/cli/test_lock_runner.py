@@ -52,11 +52,12 @@ def test_a_terminal_shows_the_holder_once(
 ORPHANED = """
 import os, sys
 from unittest.mock import Mock
-from aspenfs.features.kv.cli.lock_runner import LockRunner
+from aspenfs.features.kv.cli.lock_runner import LockRunner, Supervisor
 
 os.getppid = lambda: 0
 with LockRunner(Mock(), "the lock a") as holding:
-    sys.exit(holding._spawn(["echo", "unprotected"], {}).wait())
+    holding._spawn(supervisor := Supervisor(os.pipe()[0]), ["echo", "unprotected"], {})
+    sys.exit(next(supervisor.events()).code)
 """
 
 
@@ -77,7 +78,7 @@ import sys
 from unittest.mock import Mock
 from aspenfs.features.kv.cli import lock_runner
 
-lock_runner._LINGER_S = lock_runner._GRACE_S = 0.05
+lock_runner._LINGER_S = lock_runner.GRACE_S = 0.05
 with lock_runner.LockRunner(Mock(failure=None, spent=0, ttl_s=600), "the lock a") as held:
     sys.exit(held.run(["sh", "-c", sys.argv[1]], {}))
 """
