@@ -91,23 +91,29 @@ class HttpServer:
             control.remove(path, inode)
 
     async def serve_tcp(
-        self, where: str, certificate: ReloadingCertificate | None = None, *, task_status: Any = _STARTED
+        self,
+        where: str,
+        certificate: ReloadingCertificate | None = None,
+        *,
+        name: str = "",
+        task_status: Any = _STARTED,
     ) -> None:
         """Serves on HOST:PORT until cancelled, with TLS if there is a certificate.
 
-        Passes the port to `task_status`. Raises Busy if it cannot listen.
+        `name` replaces the usual one in messages. Passes the port to `task_status`. Raises Busy if it
+        cannot listen.
         """
         address = addresses.parse(where, listen=True)
         assert certificate is not None or address.is_loopback
         try:
             listeners = await trio.open_tcp_listeners(address.port, host=address.host or None)
         except OSError as error:
-            raise Busy(f"cannot serve HTTP on {where}: {error.strerror or error}") from error
+            raise Busy(f"cannot serve {name or 'HTTP'} on {where}: {error.strerror or error}") from error
         task_status.started(listeners[0].socket.getsockname()[1])
         async with trio.open_nursery() as nursery:
             if certificate is not None:
                 nursery.start_soon(certificate.follow)
-            await self._serve("tcp", listeners, _remote_peer, certificate)
+            await self._serve(name or "tcp", listeners, _remote_peer, certificate)
 
     def figures(self) -> dict[str, int]:
         """Returns the connection metrics, labelled by address."""

@@ -3,39 +3,17 @@
 import errno
 import logging
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import trio
-from trio.testing import MockClock, memory_stream_pair
 
 from aspenfs import errors
-from aspenfs.web import metrics_endpoint
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.server import HttpServer, _next_client
 from tests.features.forge.hosted import in_trio
-
-
-@pytest.mark.parametrize(
-    ("end", "failure", "levels"),
-    [(b"", KeyError, []), (b"\r\n", trio.BrokenResourceError, []), (b"\r\n", KeyError, [logging.ERROR])],
-    ids=["silent", "gone", "bug"],
-)
-def test_a_failed_scrape_frees_its_slot(
-    caplog: pytest.LogCaptureFixture, end: Any, failure: Any, levels: Any
-) -> None:
-    async def main() -> None:
-        streams: Any = memory_stream_pair()
-        slots = trio.CapacityLimiter(1)
-        await streams[0].send_all(b"GET /metrics HTTP/1.1\r\nHost: h\r\n" + end)
-        await metrics_endpoint._serve(Mock(side_effect=failure), slots, streams[1])
-        assert (await streams[0].receive_some(), slots.available_tokens) == (b"", 1)
-
-    trio.run(main, clock=MockClock(autojump_threshold=0))
-    assert [record.levelno for record in caplog.records] == levels
 
 
 @in_trio

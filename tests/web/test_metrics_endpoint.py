@@ -3,6 +3,7 @@
 import errno
 import http.client
 import re
+import select
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -73,10 +74,14 @@ def test_other_paths_methods_and_noise_are_refused_and_the_server_goes_on() -> N
     with_server(ask)
 
 
-def test_silent_connections_do_not_pile_up_beyond_their_bound() -> None:
+def test_silent_connections_do_not_pile_up_beyond_their_bound(monkeypatch) -> None:
+    monkeypatch.setattr("aspenfs.web.connection.HTTP_SILENT_S", 0.2)
+
     def ask(port: int) -> None:
-        silent = [socket.create_connection(("127.0.0.1", port)) for _ in range(METRICS_CONNECTIONS_MAX - 1)]
+        silent = [socket.create_connection(("127.0.0.1", port)) for _ in range(2 * METRICS_CONNECTIONS_MAX)]
         assert TEXT.encode() in raw(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+        closed, _, _ = select.select(silent, [], [], 0)
+        assert len(closed) > METRICS_CONNECTIONS_MAX
         for connection in silent:
             connection.close()
 

@@ -50,9 +50,11 @@ def _control(resources: Resources, tree: ClusterTree) -> Mapping[str, Command]:
 
 def _routes(resources: Resources, tree: ClusterTree) -> Sequence[BaseRoute]:
     from aspenfs.features.secrets.tree.tree import SecretsTree
-    from aspenfs.features.status.web import events
+    from aspenfs.features.status.tree.tree import metrics as render
+    from aspenfs.features.status.web import events, metrics
 
-    return [events.route(tree.stream, resources.part(SecretsTree).core)]
+    core, collect = resources.part(SecretsTree).core, resources.metrics or dict
+    return [events.route(tree.stream, core), metrics.route(lambda: render({"metrics": collect()}), core)]
 
 
 async def _run(resources: Resources, tree: ClusterTree) -> None:

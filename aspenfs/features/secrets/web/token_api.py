@@ -149,8 +149,9 @@ class ApiExchange:
         self._content_type = EVENT_STREAM
         await self.flush()
 
-    async def write(self, data: bytes) -> None:
+    async def write(self, data: bytes, content_type: bytes = b"") -> None:
         """Adds to the response. It waits for a slow client, so little more than `data` is in memory."""
+        self._content_type = content_type or self._content_type
         self._unsent += data
         if len(self._unsent) >= HTTP_SEND_BYTES:
             await self.flush()

@@ -15,7 +15,7 @@ from aspenfs.events.core.stream import EventStream
 from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
 from aspenfs.features.secrets.core.request import CallerIdentity
 from aspenfs.features.secrets.core.router import Authorizer
-from aspenfs.features.status.web import events
+from aspenfs.features.status.web import events, metrics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.web import api
 from aspenfs.kv.types import put
@@ -67,7 +67,14 @@ class World(Node):
         core.audit.write = self.records.append
         self.stream = EventStream(self.store, self.clock, "c", [kv_events.DECODER], trio.lowlevel.checkpoint)
         # A 32nd of the connections allows 2 waits for a token and 16 in all.
-        self.server = HttpServer(lambda: [api.route(self.topics, core), events.route(self.stream, core)], 64)
+        self.server = HttpServer(
+            lambda: [
+                api.route(self.topics, core),
+                events.route(self.stream, core),
+                metrics.route(lambda: "up 1\n", core),
+            ],
+            64,
+        )
         self.port = await self.nursery.start(self.server.serve_tcp, "127.0.0.1:0")
         await self.topics.create("t")
         await self.topics.create_group("t", "g")
@@ -299,3 +306,13 @@ async def test_another_token_may_repeat_a_message_but_its_own_is_not_dropped(wor
         batch = {"messages": [{"payload": payload}], "producer": "p", "sequence": 0}
         status, answer = await world.ask(token, PUBLISH, batch)
         assert (status, answer.get("repeated")) == outcome
+
+
+@in_world
+async def test_metrics_need_a_token_that_may_read_them(world):
+    scraper = await world.token(read="sys/metrics")
+    reply = await world.send(scraper, "metrics")
+    assert b"content-type: text/plain; version=0.0.4" in await reply.until(b"\r\n\r\nup 1\n")
+    await world.revoke(scraper)
+    for token in ("", world.worker, scraper):
+        assert (await world.ask(token, "metrics"))[0] == 403
