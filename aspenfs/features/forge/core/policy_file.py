@@ -34,6 +34,12 @@ def render(settings: RepositorySettings) -> str:
     return "\n".join(lines if settings.rules else [*lines, _EXAMPLE]) + "\n"
 
 
+def described(settings: RepositorySettings) -> dict[str, Any]:
+    """Returns a policy for the answer to a request: as the text of its file, and as fields."""
+    values = asdict(settings)
+    return {"text": render(settings), "policy": {name: values[name] for name in FIELDS}}
+
+
 def parse(text: str) -> dict[str, Any]:
     """Parses a policy file into a dict with every policy field; `change_settings` validates the values.
 

@@ -6,7 +6,6 @@ pushes allows none. Except for a new repository, the caller must also be among i
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict
 from typing import Any, Final
 
 import trio
@@ -88,9 +87,7 @@ async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
         text, expected = fields.text(given, "text"), fields.text(given, "expected", "") or None
         _check_stays_admin(requester, repository, policy_file.parse(text))
         await requester.service.forge.set_policy(name, requester.who, text, expected)
-    settings = asdict(repository.settings)
-    policy = {field: settings[field] for field in policy_file.FIELDS}
-    return {"text": policy_file.render(repository.settings), "policy": policy}
+    return policy_file.described(repository.settings)
 
 
 async def _rename(requester: Requester, given: JSON) -> None:

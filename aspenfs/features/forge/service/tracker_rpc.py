@@ -9,7 +9,6 @@ else, on the users' socket and over HTTP, with the rights and bounds of the page
 
 import pwd
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import asdict
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -289,8 +288,7 @@ async def _policy(request: _Request) -> dict[str, Any]:
     if (text := request.optional("text", str)) is not None:
         expected = request.optional("expected", str)
         settings = await request.forge.set_policy(settings.name, request.author, text, expected)
-    policy = {name: value for name, value in asdict(settings).items() if name in policy_file.FIELDS}
-    return {"text": policy_file.render(settings), "policy": policy}
+    return policy_file.described(settings)
 
 
 async def _reflog(request: _Request) -> None:

@@ -4,30 +4,25 @@
 their pointers.
 """
 
-import logging
 import re
 import subprocess
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import trio
-from starlette.responses import PlainTextResponse, Response
-from starlette.types import Receive, Scope, Send
+from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.features.forge.core.history import Commit
 from aspenfs.features.forge.service.git_process import LONG_S, Sink, plain_environment, stream_git
 from aspenfs.features.forge.service.page_git import NICENESS
+from aspenfs.features.forge.web.downloads import send_range
 from aspenfs.features.forge.web.pages import archive_process
-from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES
+from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES, Download
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
-from aspenfs.features.site.web.visit import status_of
 from aspenfs.host import children, python_child
-
-log = logging.getLogger(__name__)
 
 _TYPES: Final = {"tar.gz": "application/gzip", "zip": "application/zip"}
 
@@ -41,7 +36,7 @@ async def archive(place: RepositoryVisit) -> Response:
     stem = f"{place.repository.settings.name.rpartition('/')[2]}-{named[1].decode(errors='replace')}"
     stem = re.sub(r"[^\w.+-]", "-", stem, flags=re.ASCII)[:200]
     headers = {**INERT, "content-disposition": f'attachment; filename="{stem}.{form}"'}
-    return _Stream(partial(_write, place, commit, form, stem + "/"), headers, _TYPES[form])
+    return Download(partial(_write, place, commit, form, stem + "/"), headers, _TYPES[form])
 
 
 async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str, sink: Sink) -> None:
@@ -101,48 +96,4 @@ async def _send_object(place: RepositoryVisit, commit: Commit, path: bytes, to: 
     with suppress(trio.BrokenResourceError):  # the process has ended, and its exit code says so
         await to.send_all(archive_process.SIZE.pack(-1 if reader is None else reader.size))
         if reader is not None:
-            for offset in range(0, reader.size, PIECE_BYTES):
-                await to.send_all(await reader.read(offset, min(PIECE_BYTES, reader.size - offset)))
-
-
-class _Stream(Response):
-    """A response of unknown length, which `write` produces. An error before the first byte gets its status.
-    After it, the connection closes without the last chunk, so no client takes the part for the whole.
-    """
-
-    def __init__(self, write: Callable[[Sink], Awaitable[None]], headers: dict[str, str], kind: str) -> None:
-        super().__init__(None, 200, headers, kind)
-        del self.headers["content-length"]
-        self._write = write
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        is_begun, failure = False, None
-
-        async def write(data: bytes, is_last: bool = False) -> None:
-            nonlocal is_begun
-            if not is_begun:
-                is_begun = True
-                await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-            await send({"type": "http.response.body", "body": data, "more_body": not is_last})
-
-        async def notice_disconnect() -> None:
-            await receive()
-            nursery.cancel_scope.cancel()
-
-        is_whole = False
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(notice_disconnect)
-            try:
-                if scope["method"] != "HEAD":
-                    await self._write(write)
-                is_whole = True
-            except errors.AspenError as error:
-                failure = error
-            nursery.cancel_scope.cancel()
-        if is_whole:
-            await write(b"", is_last=True)
-        elif failure and is_begun:
-            log.info("pages: an archive was cut short: %s", failure)
-        elif failure:
-            headers = {**INERT, "x-content-type-options": "nosniff"}
-            await PlainTextResponse(f"{failure}\n", status_of(failure), headers)(scope, receive, send)
+            await send_range(reader.read, range(reader.size), PIECE_BYTES, to.send_all)

@@ -4,24 +4,26 @@ downloads.
 
 import logging
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 from urllib.parse import quote
 
 import trio
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
 from aspenfs.features.forge.core.history import GitTreeEntry
 from aspenfs.features.forge.core.names import HEADS
-from aspenfs.features.forge.core.objects.lookup import GitObjectReader
 from aspenfs.features.forge.core.refs.tags import highest_tags
+from aspenfs.features.forge.service.git_process import Sink
+from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.pages import submodules
 from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit, summary
-from aspenfs.features.site.web.visit import WebPage
+from aspenfs.features.site.web.visit import WebPage, status_of
 from aspenfs.limits import KIB, MIB
 
 log = logging.getLogger(__name__)
@@ -193,39 +195,38 @@ async def raw(place: RepositoryVisit) -> Response:
         "content-length": str(reader.size),
         "content-disposition": f"{disposition}; filename*=UTF-8''{quote(entry.name)}",
     }
-    return _Download(reader, headers, kind or "text/plain")
+    return Download(
+        partial(send_range, reader.read, range(reader.size), PIECE_BYTES), headers, kind or "text/plain"
+    )
 
 
-class _Download(Response):
-    """Streams a git object in pieces, at the client's pace, and stops when the client disconnects."""
+class Download(Response):
+    """A response whose body `write` produces. An error before the first byte gets its status.
+    After it, the connection closes before the end, so no client takes the part for the whole.
+    """
 
-    def __init__(self, reader: GitObjectReader, headers: Mapping[str, str], kind: str) -> None:
+    def __init__(self, write: Callable[[Sink], Awaitable[None]], headers: dict[str, str], kind: str) -> None:
         super().__init__(None, 200, headers, kind)
-        self._reader = reader
+        if "content-length" not in headers:
+            del self.headers["content-length"]
+        self._write = write
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-        is_whole = False
-        async with trio.open_nursery() as nursery:
+        is_begun = False
 
-            async def notice_disconnect() -> None:
-                await receive()
-                nursery.cancel_scope.cancel()
+        async def write(data: bytes, is_last: bool = False) -> None:
+            nonlocal is_begun
+            if not is_begun:
+                is_begun = True
+                await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+            await send({"type": "http.response.body", "body": data, "more_body": not is_last})
 
-            nursery.start_soon(notice_disconnect)
-            is_whole = scope["method"] == "HEAD" or await self._send_pieces(send)
-            nursery.cancel_scope.cancel()
-        if is_whole:  # else the connection ends short of Content-Length
-            await send({"type": "http.response.body"})
-
-    async def _send_pieces(self, send: Send) -> bool:
-        size = self._reader.size
-        for offset in range(0, size, PIECE_BYTES):
-            try:
-                piece = await self._reader.read(offset, min(PIECE_BYTES, size - offset))
-            except errors.AspenError as error:
+        try:
+            if scope["method"] == "HEAD" or await while_connected(receive, partial(self._write, write)):
+                await write(b"", is_last=True)
+        except errors.AspenError as error:
+            if is_begun:
                 log.warning("pages: a download was cut short: %s", error)
-                return False
-            await send({"type": "http.response.body", "body": piece, "more_body": True})
-            await trio.lowlevel.checkpoint()
-        return True
+            else:
+                headers = {**INERT, "x-content-type-options": "nosniff"}
+                await PlainTextResponse(f"{error}\n", status_of(error), headers)(scope, receive, send)

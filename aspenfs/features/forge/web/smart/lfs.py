@@ -7,10 +7,9 @@ import json
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
-
-import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core.lfs import locks
@@ -20,6 +19,7 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.kv import levels
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
@@ -150,29 +150,13 @@ async def _download(exchange: HttpExchange, visitor: Visitor, repository: Reposi
     more = {"content-length": str(len(span)), "accept-ranges": "bytes", "etag": tag}
     if part is not None:
         more["content-range"] = f"bytes {f'{part[0]}-{part[-1]}' if part else '*'}/{stored.size}"
-    offset = span.stop if exchange.request.scope["method"] == "HEAD" else span.start
     step = _ANONYMOUS_PIECE_BYTES if visitor.is_anonymous else CHUNK_BYTES_MAX
     await exchange.read_all(0)
     await exchange.begin(
         "application/octet-stream", status, *((name.encode(), value.encode()) for name, value in more.items())
     )
-
-    async def notice_disconnect() -> None:
-        await exchange.wait_gone()
-        nursery.cancel_scope.cancel()
-
-    try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(notice_disconnect)
-            while offset < span.stop:
-                length = min(span.stop - offset, step - offset % step)
-                await exchange.write(await reader.read(offset, length))
-                await trio.lowlevel.checkpoint()
-                offset += length
-            nursery.cancel_scope.cancel()
-    except ExceptionGroup as group:
-        raise group.exceptions[0] from None
-    if offset >= span.stop:
+    send = partial(send_range, reader.read, span, step, exchange.write)
+    if exchange.request.scope["method"] == "HEAD" or await while_connected(exchange.wait_gone, send):
         await exchange.end()
 
 

@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, closing, suppress
+from functools import partial
 from typing import IO, Final
 
 import trio
@@ -14,6 +15,7 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit, Sink, stream_git
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.downloads import while_connected
 from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
 from aspenfs.limits import MIB
 
@@ -68,19 +70,12 @@ class UploadPackServer:
                 await exchange.begin(content_type)
             await exchange.write(data)
 
-        async def cancel_when_gone(scope: trio.CancelScope) -> None:
-            await exchange.wait_gone()
-            scope.cancel()
-
         try:
             async with self._turn(visitor):
                 request = await exchange.read_all(REQUEST_BYTES_MAX)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(cancel_when_gone, nursery.cancel_scope)
-                    await self._run(repository, _version(exchange), request, write)
-                    if not exchange.is_begun:
-                        await exchange.begin(content_type)
-                    nursery.cancel_scope.cancel()
+                run = partial(self._run, repository, _version(exchange), request, write)
+                if await while_connected(exchange.wait_gone, run) and not exchange.is_begun:
+                    await exchange.begin(content_type)
         except* errors.AspenError as group:
             cause = reason(group.exceptions[0])
             log.info("fetch failed repository=%s: %s", exchange.request.path_params["name"], cause)
