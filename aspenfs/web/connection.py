@@ -147,7 +147,7 @@ class HttpConnection:
         if size == _BULK_BYTES and isinstance(stream, trio.SSLStream):
             # trio decrypts one record of 16 KiB for each turn of the loop, and has no public way to the
             # others that it has received. After an error its next call fails too.
-            with suppress(ssl.SSLError):
+            with suppress(ssl.SSLError, AttributeError):  # without that name, uploads are only slower
                 while pieces[-1] and (size := size - len(pieces[-1])):
                     pieces.append(stream._ssl_object.read(size))  # noqa: SLF001 – see above
         return b"".join(pieces)

@@ -42,6 +42,10 @@ def run(arguments: argparse.Namespace) -> int:
         with tempfile.TemporaryDirectory(prefix="aspen-python-") as scratch:
             os.chmod(scratch, 0o755)  # some tests run commands as other users
             failures[version] = first_failure(version, Path(scratch), [] if arguments.suite else TESTS)
+    return summarize(failures)
+
+
+def summarize(failures: dict[str, str]) -> int:
     print()
     for version, failure in failures.items():
         print(f"{version:8} {f'FAILED: {failure}' if failure else 'ok'}")
@@ -69,9 +73,13 @@ def first_failure(version: str, scratch: Path, tests: list[str]) -> str:
         ]
     steps["tests"] = [checkout / "tools/test", "-q", *tests]
     steps["life"] = [checkout / "tools/stress", "life", "--rounds", "1", "--episodes", EPISODES]
-    environment = os.environ | {"PYTHON": str(python)}
+    return run_steps(f"Python {version}", steps, checkout, os.environ | {"PYTHON": str(python)})
+
+
+def run_steps(title: str, steps: dict[str, list], checkout: Path, environment: dict | None = None) -> str:
+    """Runs commands until one fails, and returns its name or nothing."""
     for name, command in steps.items():
-        print(f"\n== Python {version}: {name}", flush=True)
+        print(f"\n== {title}: {name}", flush=True)
         with subprocess.Popen(command, cwd=checkout, env=environment) as step:
             try:
                 if step.wait():

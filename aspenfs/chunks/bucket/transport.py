@@ -6,6 +6,7 @@ an upload over a slow link would never end.
 """
 
 import fcntl
+import logging
 import math
 import select
 import termios
@@ -20,6 +21,8 @@ from botocore.httpsession import URLLib3Session
 from urllib3.connection import HTTPConnection
 
 from aspenfs.limits import BUCKET_PUTS_MAX, BUCKET_REQUESTS_MAX, KIB
+
+log = logging.getLogger(__name__)
 
 SMALL_BODY_BYTES: Final = 64 * KIB
 _LOOKS_A_STALL: Final = 8
@@ -127,7 +130,10 @@ class BucketTransport:
                 BUCKET_PUTS_MAX + BUCKET_REQUESTS_MAX,
                 HTTPConnection.default_socket_options,
             )
-            made._pool_classes_by_scheme.update(pools)  # noqa: SLF001 – botocore has no parameter for them
+            try:
+                made._pool_classes_by_scheme.update(pools)  # noqa: SLF001 – botocore has no parameter for them
+            except AttributeError:
+                log.warning("chunks: with this release of botocore, uploads over a slow link may time out")
             return made
 
         self._direct = session({})

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from botocore.httpsession import URLLib3Session
 
 from aspenfs import errors
 from aspenfs.chunks.bucket import logins, ownership
@@ -379,3 +380,16 @@ def test_endpoint_and_region_come_from_variables_or_the_profile(
 def test_botocore_is_imported_only_when_used() -> None:
     script = "import sys, aspenfs.daemon.node, aspenfs.cli.init; sys.exit('botocore' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_a_botocore_without_its_private_table_of_pools_still_works(proxy, monkeypatch, caplog):
+    def renamed(*arguments):
+        session = URLLib3Session(*arguments)
+        del session._pool_classes_by_scheme
+        return session
+
+    monkeypatch.setattr("aspenfs.chunks.bucket.transport.URLLib3Session", renamed)
+    with opened(proxy) as bucket:
+        trio.run(bucket.put, "large", DATA * 40)
+        assert trio.run(bucket.get, "large") == DATA * 40
+    assert "may time out" in caplog.text
