@@ -259,7 +259,6 @@ OPEN_FILES_RESERVED = 256  # no client gets these: they are for the log, chunks,
 
 # --- the metrics address ---
 METRICS_CONNECTIONS_MAX = 8  # scrapers at once; more wait
-METRICS_IDLE_S_MAX = 30  # a connection without a request is closed then
 
 # --- the HTTP addresses ---
 HTTP_CONNECTIONS_MAX = 2_048  # per address; beyond it an idle connection is evicted, or the new client waits
