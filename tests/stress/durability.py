@@ -1,7 +1,7 @@
 """Runs PostgreSQL, SQLite and shell scripts on a follower whose daemon is killed and frozen.
 
 Their calls may fail, and they go on after each error. Whatever they were told is stored must be there after
-every fifth fault, and at the end on another node. It needs root, FUSE, `postgresql` and `sqlite3`.
+every tenth fault, and at the end on another node. It needs root, FUSE, `postgresql` and `sqlite3`.
 """
 
 import argparse
@@ -16,7 +16,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -38,9 +38,12 @@ SCRIPTS = {
     "builtin": '(while read -rN 1000 part; do printf %s "$part" || exit; done) >tmp && sync tmp',
 }
 PROGRAMS = ("postgres-table", "postgres-whole", "sqlite-delete", "sqlite-wal", *SCRIPTS)
+ENDING = threading.Event()
 
 
 def command(*words: object, text: str = "", user: str | None = None) -> subprocess.CompletedProcess[str]:
+    if ENDING.is_set():
+        raise SystemExit
     return subprocess.run(
         list(map(str, words)), input=text, capture_output=True, text=True, timeout=WAIT_S, user=user, cwd="/"
     )
@@ -49,13 +52,16 @@ def command(*words: object, text: str = "", user: str | None = None) -> subproce
 class Program:
     """Stores numbered items in the directory `name` of files/. `told` has those that were acknowledged."""
 
+    growing = "tmp"  # the file that it writes most
+
     def __init__(self, name: str, node: Node) -> None:
         self.name, self.home = name, node.mountpoint / "files" / name
         self.told, self.failures, self._numbers = set[int](), 0, itertools.count(1)
         self._error, self._is_stuck = "", False
         self.home.mkdir(0o700)
 
-    def step(self) -> None:
+    def step(self, count: int) -> None:
+        """Runs the program once, for at most `count` items."""
         raise NotImplementedError
 
     def stored(self) -> set[int] | str:
@@ -68,13 +74,22 @@ class Program:
     def work(self, is_over: threading.Event) -> None:
         """Works until a step that began after the fault has succeeded."""
         while not is_over.wait(0.02):
-            self.step()
+            self.step(20)
         for _ in range(ATTEMPTS):
             before = self.failures
-            self.step()
+            self.step(3)
             if self.failures == before:
                 return
         self._is_stuck = True
+
+    def wait_writing(self) -> None:
+        def size() -> int:
+            with suppress(OSError):
+                return (self.home / self.growing).stat().st_size
+            return 0
+
+        before = size()
+        wait_for(lambda: size() not in (0, before), WAIT_S / 10)
 
     def note(self, done: subprocess.CompletedProcess[str]) -> None:
         self.told.update(map(int, re.findall(r"^stored (\d+)$", done.stdout, re.MULTILINE)))
@@ -120,6 +135,8 @@ class Postgres(Program):
             "" if is_whole else f"create tablespace s location '{self._link}'; set default_tablespace = s;"
         )
         self._sql(f"{place} create table t (item int, v char(1000)); checkpoint").check_returncode()
+        table = self._data / self._sql("select pg_relation_filepath('t')").stdout.strip()
+        self.growing = str(table.resolve().relative_to(self.home))
 
     def _is_ready(self) -> bool:
         if self._server is None or self._server.poll() is not None:  # as its service manager would
@@ -142,9 +159,9 @@ class Postgres(Program):
         options = "-XAtq", "-v", "ON_ERROR_STOP=1", "-h", self._local, "postgres"
         return command(self._programs / "psql", *options, text=text, user=USER)
 
-    def step(self) -> None:
+    def step(self, count: int) -> None:
         insert = "insert into t select {0}, 'x' from generate_series(1, 50);\n\\echo stored {0}\n"
-        self.note(self._sql("".join(map(insert.format, itertools.islice(self._numbers, 20)))))
+        self.note(self._sql("".join(map(insert.format, itertools.islice(self._numbers, count)))))
 
     def stored(self) -> set[int] | str:
         return numbers(self._sql("checkpoint; select item from t group by item having count(*) = 50"))
@@ -162,28 +179,29 @@ class Sqlite(Program):
     def __init__(self, name: str, node: Node) -> None:
         super().__init__(name, node)
         journal = name.removeprefix("sqlite-")
+        self.growing = "db-wal" if journal == "wal" else "db"
         self._sql(f"pragma journal_mode = {journal}; create table t (item, v);").check_returncode()
 
     def _sql(self, text: str) -> subprocess.CompletedProcess[str]:
         settings = ".timeout 20000\npragma synchronous = extra; pragma cache_size = 10;\n"
         return command("sqlite3", "-bail", self.home / "db", text=settings + text)
 
-    def step(self) -> None:
+    def step(self, count: int) -> None:
         insert = (
-            "begin; insert into t select {0}, randomblob(1000) from generate_series(1, 100);\n"
+            "begin; insert into t select {0}, randomblob(1000) from generate_series(1, 50);\n"
             ".system true\ncommit;\n.print stored {0}\n"
         )
-        self.note(self._sql("".join(map(insert.format, itertools.islice(self._numbers, 5)))))
+        self.note(self._sql("".join(map(insert.format, itertools.islice(self._numbers, count)))))
 
     def stored(self) -> set[int] | str:
         damage = "select * from pragma_integrity_check where integrity_check != 'ok';"
-        return numbers(self._sql(f"{damage} select item from t group by item having count(*) = 100;"))
+        return numbers(self._sql(f"{damage} select item from t group by item having count(*) = 50;"))
 
 
 class Script(Program):
     """Writes a temporary file, syncs it, renames it, and syncs the directory."""
 
-    def step(self) -> None:
+    def step(self, count: int) -> None:
         item = next(self._numbers)
         script = f"cd {self.home} && {SCRIPTS[self.name]} && mv tmp {item} && sync . && echo stored {item}"
         self.note(command("bash", "-c", script, text=self._text(item)))
@@ -240,25 +258,25 @@ def run(arguments: argparse.Namespace) -> int:
     other, node, _ = cluster.start()
     kinds = {"postgres": partial(Postgres, programs=postgres), "sqlite": Sqlite}
     programs = everyone = [kinds.get(name.split("-")[0], Script)(name, node) for name in arguments.programs]
+    pool = CLEANUP.enter_context(ThreadPoolExecutor(len(everyone)))
+    CLEANUP.callback(ENDING.set)
     for fault in itertools.islice(itertools.cycle((kill, freeze)), arguments.faults):
         if not programs:
             break
         cluster.extend()
         if cluster.wait_leader() is node:
             node.insist("leader", "transfer", f"n{other.number}")
-        stop = threading.Event()
-        with ThreadPoolExecutor(len(everyone)) as pool:
-            try:
-                workers = [pool.submit(program.work, stop) for program in programs]
-                time.sleep(rng.uniform(0.5, 2))
-                fault(node, other, rng)
-            finally:
-                stop.set()
+        is_over = threading.Event()
+        workers = [pool.submit(program.work, is_over) for program in programs]
+        programs[0].wait_writing()  # the one that starts slowest
+        rng.choice(programs).wait_writing()
+        fault(node, other, rng)
+        is_over.set()
         for worker in workers:
             worker.result()
         faults[f"{fault.__name__}s"] += 1
         print(f"{faults.total()} {fault.__name__}: failed steps so far: {[one.failures for one in everyone]}")
-        if faults.total() % 5 == 0:
+        if faults.total() % 10 == 0:
             programs = without_findings(programs)
     for program in programs:
         program.move(other)
