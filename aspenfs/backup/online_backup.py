@@ -109,6 +109,10 @@ class OnlineBackup:
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
         chunks.garbage.protect(self._needs)
 
+    @property
+    def is_running(self) -> bool:
+        return self._needed_above is not None
+
     def _needs(self, digest: bytes) -> bool:
         return self._needed_above is not None and digest > self._needed_above
 
@@ -130,7 +134,7 @@ class OnlineBackup:
         if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
             raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
         until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000
-        if self._needed_above is not None:
+        if self.is_running:
             raise errors.Busy("a backup is under way; wait for its end")
         self._needed_above = b""
         try:

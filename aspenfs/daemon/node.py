@@ -90,6 +90,7 @@ class Node:
         table = plain_table if ledger is None else ledger.table
         # What the kernel was told at the mount, and so holds for every successor.
         self._terms = terms = table("terms")
+        self._facts = table("node")
         descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
@@ -332,6 +333,7 @@ class Node:
                     await control.drain()
                     await self._finish(hands_over=True)
                     users.hand_over()
+                    self._facts["ended a backup"] = self._backup.is_running
                 nursery.cancel_scope.cancel()
         finally:
             try:
@@ -383,7 +385,7 @@ class Node:
         store, chunks = self.store, self.chunks
         check = OnlineCheck(store, self.chunk_store, chunks.replicator)
         objects_check = ObjectsCheck(store, chunks.objects, self.chunks_control)
-        backup = OnlineBackup(
+        self._backup = backup = OnlineBackup(
             store,
             chunks.port,
             self.chunk_store,
@@ -454,6 +456,8 @@ class Node:
         await self.trees.end(hands_over=hands_over)
         self.losses.end()
         try:
+            if (tier := self.chunks.objects.tier) is not None:
+                await tier.finish()
             self.store.consensus.retire()
             await self.cluster.members.step_down()
             await self.chunks_control.log_out_if_removed()
@@ -474,6 +478,8 @@ class Node:
             warnings += [*await self.trees.ready(), *map(": ".join, self.cluster.acl_problems())]
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
+        if self._facts.pop("ended a backup", False):
+            warnings.append("the restart has ended a running backup: run `aspen backup` again")
         for problem in self.cluster.describe().problems:
             if problem == WAS_REMOVED or problem.cause.startswith(REFUSED):
                 warnings = [f"{problem.cause}: {problem.advice}"]  # it is the cause of all others

@@ -233,6 +233,16 @@ def test_a_user_who_has_just_been_locked_out_stays_so_at_a_restart() -> None:
         assert b"ann" in mount.aspen("secrets", "read", "sys/locked-users", "--json")
 
 
+def test_a_restart_says_that_it_has_ended_a_backup(kept: Mount, here: Path) -> None:
+    (here / "large").write_bytes(os.urandom(24 << 20))
+    with ControlClient(str(kept.state / "ctl.sock")) as client:
+        pieces = client.stream("backup")
+        next(pieces)
+        (warning,) = json.loads(kept.aspen("restart", "--json"))["warnings"]
+    kept.await_successor()
+    assert "ended a running backup" in warning
+
+
 def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path) -> None:
     with ThreadPoolExecutor() as pool:
         arm(kept, "lookup wait")

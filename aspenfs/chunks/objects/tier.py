@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 PERIOD_S: Final = 1.0
 SWEEP_S: Final = 6 * 3600.0
 _UNBORROWED_A_STEP: Final = 16  # chunks, in memory together
+_FINISH_S: Final = 3.0  # programs may be waiting
 _RECENT_MAX: Final = 8  # fetched chunks that stay in memory for their readers although the disk has them
 HEDGE_S: Final = 1.0  # a reader waits so long for the object store before the other nodes' caches are tried
 
@@ -153,6 +154,11 @@ class BucketTier:
                 if not (await catalog.store.txn([same_target, *map(exists, keys)], cuts)).succeeded:
                     return
             self._borrowed.difference_update(written)
+
+    async def finish(self) -> None:
+        """Does the work that the next daemon could not find in the rows. Call it after the last write."""
+        with trio.move_on_after(_FINISH_S), suppress(errors.ClusterError):
+            await self._unborrow()
 
     async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
         located = [digest for digest in digests if self.catalog.location(digest)]

@@ -63,6 +63,17 @@ async def test_a_borrowed_chunk_moves_to_the_disks_although_the_settings_change_
 
 
 @virtual
+async def test_a_daemon_that_ends_first_moves_its_borrowed_chunks_to_the_disks():
+    async with site() as s:
+        await s.store(f=[chunk(1)])
+        await s.connect(owner=b"the original one")
+        await s[1].create(b"again", chunk(1))
+        assert s.location(chunk(1))
+        await s[1].objects.tier.finish()
+        assert s.location(chunk(1)) is None
+
+
+@virtual
 async def test_repacking_reports_a_store_that_is_gone_and_goes_on_later():
     async with site() as s:
         await s.store(kept=[chunk(1)], dead=chunks(2, 2))

@@ -266,24 +266,22 @@ def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene)
 
 @pytest.mark.parametrize("is_locked", cases(False, long=[True]))
 @pytest.mark.parametrize("is_client", cases(False, long=[True]))
-def test_a_read_that_waits_for_a_successor_shows_all_that_was_written_before_its_open_or_lock(
+def test_a_read_that_waits_for_a_successor_shows_all_that_was_written_before_the_pause(
     unattached: Scene, is_client: bool, is_locked: bool
 ) -> None:
     scene = unattached.attach() if is_client else unattached
     node = scene.host if is_client else scene.member
-    paths = [f"{tree}/{number}" for tree in TREES for number in range(8)]
-    callers = [scene.caller(node).prepare(f"p = {path!r}", "f = new(p)", "get(f)") for path in paths]
-    for caller, path in zip(callers, paths, strict=True):
-        caller.prepare("stat(p).st_size")  # so that the open needs no lookup, which would bring the size
-        scene.other.sh(f"printf er >> {path}")
-        caller.prepare("flock(f, LOCK_EX)" if is_locked else "f = open(p, O_RDONLY)")
+    paths = [f"{tree}/{number}" for number in range(40) for tree in TREES]
+    caller = scene.caller(node).prepare(f"all = list(map(new, {paths}))", "len(set(map(get, all)))")
+    scene.other.sh(f"for path in {' '.join(paths)}; do printf er >> $path; done")
+    caller.prepare("[flock(f, LOCK_EX) for f in all]" if is_locked else "new('files/later')")
+    caller.prepare("from concurrent.futures import ThreadPoolExecutor")
     node.pause()
-    for caller in callers:
-        caller.begin("get(f)")
-        assert wait_for(lambda: sleeps_in(caller.process.pid, WAITING), WAIT_S)  # noqa: B023
+    caller.prepare("reads = ThreadPoolExecutor(len(all)).map(get, all)")
+    assert wait_for(lambda: sleeps_in(caller.process.pid, WAITING), WAIT_S)
     node.crash()
     node.paused = False
-    assert {caller.result() for caller in callers} == {"older"}
+    assert caller("' '.join(set(reads))") == "older"
 
 
 @long_only
