@@ -11,9 +11,8 @@ from typing import Any, Final
 
 from aspenfs.host import installation_guard
 
-_INHERITED: Final = (  # prefixes of the variables that Python and the C libraries need
-    "PYTHON", "PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "MALLOC_", "OPENSSL_", "CRYPTOGRAPHY_"
-)  # fmt: skip
+_NAMES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG")  # of the variables that Python and libraries need
+_PREFIXES: Final = ("PYTHON", "LC_", "LD_", "MALLOC_", "OPENSSL_", "CRYPTOGRAPHY_")
 _APART: Final = {"cwd": "/", "start_new_session": True}
 
 
@@ -24,7 +23,8 @@ def prepare(module: str, *arguments: object, variables: Sequence[str] = (), **op
     changed.
     """
     installation_guard.check()
-    kept = {name: value for name, value in os.environ.items() if name.startswith((*_INHERITED, *variables))}
+    prefixes = *_PREFIXES, *variables
+    kept = {name: value for name, value in os.environ.items() if name in _NAMES or name.startswith(prefixes)}
     if kept.get("PYTHONPATH"):
         kept["PYTHONPATH"] = ":".join(map(os.path.abspath, kept["PYTHONPATH"].split(":")))
     return {"args": [*module_command(module), *map(str, arguments)], "env": kept, **_APART, **options}
