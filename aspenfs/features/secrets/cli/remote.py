@@ -51,7 +51,7 @@ def send(
     try:
         with closing(_client(login, timeout_s)) as client:
             return _response(login, client.request(_METHODS[operation], target, headers, body))
-    except errors.Unavailable as error:
+    except errors.AspenError as error:  # also for a malformed proxy
         cause, advice = str(error), ""
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
             cause = f"its certificate is not trusted: {error.__cause__.verify_message}"
