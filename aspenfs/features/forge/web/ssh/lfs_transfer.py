@@ -17,6 +17,7 @@ from aspenfs.features.forge.core.lfs.pointers import Pointer, check_pointer
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.lfs import receive
 from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.downloads import send_range
 from aspenfs.features.forge.web.smart import lfs
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.ssh.session import SshSession
@@ -131,8 +132,10 @@ class _Transfer:
             raise lfs.missing_error(self._repository, pointer.oid)
         await self._session.write(_lines(["status 200", f"size={pointer.size}"]) + _DELIMITER)
         try:
-            for offset in range(0, pointer.size, CHUNK_BYTES_MAX):
-                await self._session.write(pkt_line.band(b"", await content.read(offset, CHUNK_BYTES_MAX)))
+            write, span = self._session.write, range(pointer.size)
+            await send_range(
+                content.read, span, CHUNK_BYTES_MAX, lambda data: write(pkt_line.band(b"", data))
+            )
         except errors.AspenError as error:  # the status is sent, so the session has to end
             raise errors.Closed(str(error)) from None
         return pkt_line.FLUSH
