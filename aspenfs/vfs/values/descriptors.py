@@ -1,7 +1,8 @@
 """Finds the descriptors of an inode in /proc. The kernel's requests do not show which close(2) is the last.
 
 Nothing here sends a request to the mount. But a read of /proc can wait for a process that is in execve(2),
-which waits for its FLUSH, so a search runs in a thread. For other users' processes it needs CAP_SYS_PTRACE.
+which waits for its FLUSH. So a search runs in a thread, unless it is short and stays within a process that
+waits in close(2). For other users' processes it needs CAP_SYS_PTRACE.
 """
 
 import os
@@ -11,8 +12,11 @@ from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
 _READS_MAX: Final = 1024  # of one search, which then takes some 15 ms
+_SHORT_READS_MAX: Final = 48
+_BLOCK_BYTES: Final = 1 << 14
 _INFO: Final = re.compile(rb"flags:\s*(\d+)\nmnt_id:\s*(\d+)\nino:\s*(\d+)\n")  # Linux 5.14
-_FAMILY: Final = re.compile(rb"^Tgid:\s*(\d+)$.*?^PPid:\s*(\d+)$", re.MULTILINE | re.DOTALL)
+_FAMILY: Final = re.compile(rb"\nTgid:\s*(\d+)\n.*?\nPPid:\s*(\d+)\n", re.DOTALL)
+_NO_CODE: Final = re.compile(rb"\nVmExe:\s*0 ")
 
 
 class Descriptor(NamedTuple):
@@ -22,40 +26,50 @@ class Descriptor(NamedTuple):
     has_lock: bool  # one that the kernel keeps itself
 
 
-def process_and_parent(thread: int) -> tuple[int, int]:
-    """Returns the ids of a thread's process and of its parent; zeros if /proc hides it. It never waits."""
-    try:
-        found = _FAMILY.search(_read(f"{thread}/status"))
-    except OSError:
-        return 0, 0
-    return (int(found[1]), int(found[2])) if found else (0, 0)
+class Thread:
+    """A thread as /proc shows it now; this never waits. `process` and `parent` are 0 if it is hidden."""
 
+    def __init__(self, thread: int) -> None:
+        try:
+            self._status = _read(f"{thread}/status", is_short=True)
+        except OSError:
+            self._status = b""
+        self._thread, found = thread, _FAMILY.search(self._status)
+        self.process, self.parent = (int(found[1]), int(found[2])) if found else (0, 0)
 
-def is_being_killed(thread: int) -> bool:
-    """Whether a thread closes its files because a signal ends it. SIGPIPE is the usual end of a pipeline's
-    commands, and does not count. It never waits.
-    """
-    try:
-        if b"\nFDSize:\t0\n" not in _read(f"{thread}/status"):  # it still has its table of descriptors
+    @property
+    def is_in_exec(self) -> bool:
+        """Whether it closes its files for execve(2), which has not loaded the new program yet."""
+        return _NO_CODE.search(self._status) is not None or b"\nThreads:" not in self._status
+
+    def is_being_killed(self) -> bool:
+        """Whether it closes its files because a signal ends it. SIGPIPE is the usual end of a pipeline's
+        commands, and does not count.
+        """
+        if b"\nFDSize:\t0\n" not in self._status:  # it still has its table of descriptors
             return False
-        status = _read(f"{thread}/stat").rpartition(b")")[2].split()[49:]  # exit_code of proc_pid_stat(5)
-    except OSError:
-        return False
-    return bool(status) and int(status[0]) & 0x7F not in (0, signal.SIGPIPE)
+        try:
+            code = _read(f"{self._thread}/stat").rpartition(b")")[2].split()[49:]  # see proc_pid_stat(5)
+        except OSError:
+            return False
+        return bool(code) and int(code[0]) & 0x7F not in (0, signal.SIGPIPE)
 
 
 class Search:
     """One bounded search for an inode of the mount with the minor device number `device`. Its methods raise
-    OSError if /proc does not have the answer.
+    OSError if /proc does not have the answer. A search `within` a process is short, and ends at any other.
     """
 
-    def __init__(self, inode: int, device: int | None) -> None:
-        self._inode, self._device, self._reads_left = inode, device, _READS_MAX
+    def __init__(self, inode: int, device: int | None, within: int = 0) -> None:
+        self._inode, self._device, self._within = inode, device, within
+        self._reads_left = _SHORT_READS_MAX if within else _READS_MAX
 
     def descriptors(self, process: int) -> Iterator[Descriptor]:
         """Yields a process's descriptors of the inode, and those of the same inode in another mount."""
+        if self._within not in (0, process):
+            raise OSError("this search needs a thread")
         for number in self._names(f"{process}/fdinfo"):
-            if info := _read(f"{process}/fdinfo/{number}"):
+            if info := _read(f"{process}/fdinfo/{number}", is_short=True):
                 if (found := _INFO.search(info)) is None:
                     raise OSError("this kernel does not show the inodes of descriptors")
                 if int(found[3]) == self._inode:
@@ -100,12 +114,14 @@ class Search:
         return names
 
 
-def _read(path: str) -> bytes:
+def _read(path: str, *, is_short: bool = False) -> bytes:
     """Returns a file of /proc; nothing if its process or descriptor is gone."""
     try:
         descriptor = os.open(f"/proc/{path}", os.O_RDONLY)
         try:
-            return b"".join(iter(lambda: os.read(descriptor, 1 << 14), b""))
+            if is_short:
+                return os.read(descriptor, _BLOCK_BYTES)
+            return b"".join(iter(lambda: os.read(descriptor, _BLOCK_BYTES), b""))
         finally:
             os.close(descriptor)
     except (FileNotFoundError, ProcessLookupError):

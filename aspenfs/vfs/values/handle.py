@@ -6,7 +6,7 @@ from typing import Any
 
 from aspenfs import errors
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.vfs.values.descriptors import process_and_parent
+from aspenfs.vfs.values.descriptors import Thread
 from aspenfs.vfs.values.files import KeyFile, ValueFile
 from aspenfs.vfs.values.kernel_view import CLAIM_NS, KernelView
 from aspenfs.vfs.values.reader import Reader
@@ -42,7 +42,7 @@ class ValueHandle(OpenFile):
 
     @cached_property
     def process(self) -> int:
-        return process_and_parent(self.thread)[0]
+        return Thread(self.thread).process
 
     @property
     def draft_size(self) -> int | None:

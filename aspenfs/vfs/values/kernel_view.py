@@ -5,7 +5,7 @@ file has a *claim* on them for a moment, and a file with another value waits unt
 """
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -120,8 +120,13 @@ class KernelView(Generic[H]):
         """Whether an unlock that the kernel has kept to itself may have left a draft; see `notice_lock`."""
         return not self._host.sees_locks and any(one.is_reused for one in self.handles)
 
-    async def search(self, find: Callable[[Search], T]) -> T | None:
-        """Runs a search of /proc for the inode. Returns None if it has no answer."""
+    async def search(self, find: Callable[[Search], T], closer: int = 0) -> T | None:
+        """Runs a search of /proc for the inode. Returns None if it has no answer. `closer` is a process that
+        waits in close(2), and is often the only one to look at.
+        """
+        if closer:
+            with suppress(OSError):
+                return find(Search(self.inode, self._host.device(), closer))
         search = Search(self.inode, self._host.device())
         try:
             return await self._host.tasks.in_thread(lambda: find(search), _SEARCH_S)

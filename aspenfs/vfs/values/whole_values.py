@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, request_of
-from aspenfs.vfs.values.descriptors import process_and_parent
+from aspenfs.vfs.values.descriptors import Thread
 from aspenfs.vfs.values.files import O_DRAFT, ValueFile
 from aspenfs.vfs.values.handle import ValueHandle
 from aspenfs.vfs.values.host import ValueHost
@@ -212,7 +212,7 @@ class WholeValues:
 
     async def _handles_of(self, view: KernelView[ValueHandle], thread: int) -> list[ValueHandle]:
         """Returns the open files that a thread's GETATTR may be about. fstat(2) sends no handle."""
-        process, sized = process_and_parent(thread)[0], [one for one in view.handles if one.size is not None]
+        process, sized = Thread(thread).process, [one for one in view.handles if one.size is not None]
         if is_by_path := thread in view.walkers:
             view.walkers.remove(thread)
             sized = [one for one in sized if one.draft_size is not None]
@@ -237,7 +237,7 @@ class WholeValues:
             await view.wait_for_readers(thread)
         for writer in self._writers_of(inode):
             is_due = writer.is_key and (writer.is_written or (sets_time and writer.draft_size is not None))
-            if is_due and writer.process == process_and_parent(thread)[0]:
+            if is_due and writer.process == Thread(thread).process:
                 await writer.store()
 
     def has_unstored(self, tree: Tree) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 from aspenfs import errors
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.tree import Caller, request_of
-from aspenfs.vfs.values.descriptors import Search, is_being_killed, process_and_parent
+from aspenfs.vfs.values.descriptors import Search, Thread
 from aspenfs.vfs.values.failures import NOT_STORED
 from aspenfs.vfs.values.files import Draft, KeyFile
 from aspenfs.vfs.values.handle import ValueHandle
@@ -195,9 +195,9 @@ class WriterHandle(ValueHandle):
     def _note_author(self, thread: int) -> None:
         """Records a process that writes, and the script that may have started it."""
         if thread not in (0, self.thread, self._last_thread):
-            self._last_thread, (process, parent) = thread, process_and_parent(thread)
-            if process not in (0, self.process):
-                family = (process, parent) if parent > 1 else (process,)
+            self._last_thread, author = thread, Thread(thread)
+            if author.process not in (0, self.process):
+                family = (author.process, author.parent) if author.parent > 1 else (author.process,)
                 self._authors = tuple(dict.fromkeys((*family, *self._authors)))[:_AUTHORS_MAX]
 
     def _mark_written(self) -> None:
@@ -283,9 +283,9 @@ class WriterHandle(ValueHandle):
 
     async def _is_last_close(self, thread: int) -> bool:
         """Whether no descriptor is left that could add to the draft. It also notices a killed writer."""
-        process = self.process if thread == self.thread else process_and_parent(thread)[0]
-        known = self.process, *self._authors
-        if (process in known or not self.is_written) and is_being_killed(thread):
+        closer = Thread(thread)
+        process, known = closer.process, (self.process, *self._authors)
+        if (process in known or not self.is_written) and closer.is_being_killed():
             self._is_killed = True  # until another process goes on writing
             self._end_draft()
         if self._is_killed:
@@ -296,7 +296,7 @@ class WriterHandle(ValueHandle):
             find = partial(
                 Search.is_held, processes=holders, ignored=self.earlier, is_written=self.is_written
             )
-            is_held = await self.view.search(find)
+            is_held = await self.view.search(find, 0 if closer.is_in_exec else process)
         siblings = sum(one.writes and one.process == self.process for one in self.view.handles) - 1
         if is_held is None or (is_held and siblings > len(self.earlier)):
             # /proc does not tell. A shell closes a copy before it writes, and each child closes its own.
