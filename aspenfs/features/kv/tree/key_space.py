@@ -108,6 +108,9 @@ class KeySpace:
         self.started_ns = clock.time_ns()
         # counts applied changes of keys and markers from any source, and this mount's attempts
         self.changes = 0
+        # Opening, fstat(2) and each read of a file need its record, so the last one is kept.
+        self._last_record: tuple[object, Record | None] = None, None
+        self._last_attr: tuple[Record, Attr] | None = None
 
     # --- inodes ---
 
@@ -168,7 +171,9 @@ class KeySpace:
         key = inode.key
         if key is None:
             return None
-        record = self.store.get(key)
+        if (state := (key, self.store.revision, self.changes)) != self._last_record[0]:
+            self._last_record = state, self.store.get(key)
+        record = self._last_record[1]
         if record is not None and inode.matches(record):
             return record
         self.inodes.detach(inode)
@@ -275,7 +280,10 @@ class KeySpace:
     # --- attributes ---
 
     def file_attr(self, inode: FileInode, record: Record) -> Attr:
-        return file_attr(inode.ino, record, self.uid, self.gid, 1 if inode.key or inode.plan else 0)
+        nlink, last = 1 if inode.key or inode.plan else 0, self._last_attr
+        if last is None or last[0] is not record or (last[1].ino, last[1].nlink) != (inode.ino, nlink):
+            last = self._last_attr = record, file_attr(inode.ino, record, self.uid, self.gid, nlink)
+        return last[1]
 
     def directory_attr(self, inode: DirectoryInode) -> Attr:
         """Returns the stat(2) attributes of a directory. Raises NotFound if it is gone but was not removed

@@ -33,7 +33,7 @@ from aspenfs.kv.types import (
 )
 from aspenfs.limits import KIB, VALUE_BYTES_MAX
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import PAGE_BYTES, is_write_back, must_append_whole
+from aspenfs.vfs.tree import is_write_back, must_append_whole
 from aspenfs.vfs.values.files import O_DRAFT, KeyFile, Value
 
 _SHARED_BYTES_MIN: Final = 64 * KIB  # of a value for whose sake a single node raises its feature level
@@ -114,8 +114,6 @@ class KVFile(KeyFile):
     kernel assumed.
     """
 
-    _loaded: tuple[int, Value] | None = None  # with `KeySpace.changes` at that time
-
     def __init__(self, space: KeySpace, inode: FileInode, flags: int, mount: Mount) -> None:
         self.space, self.inode, self.flags, self.mount = space, inode, flags & ~O_DRAFT, mount
         self.appends = bool(flags & os.O_APPEND)
@@ -139,16 +137,8 @@ class KVFile(KeyFile):
         return self.space.content(self.inode).value[offset : offset + size]
 
     async def load(self) -> Value:
-        changes = self.space.changes
-        if self._loaded is not None and self._loaded[0] == changes and self.inode.key is not None:
-            return self._loaded[1]
-        return self.keep(self.space.content(self.inode))
-
-    def keep(self, record: Record) -> Value:
-        """Returns the value of the key's current record, and saves the next `load` a read if it is small."""
-        value = Value(record.value, is_edited(record))
-        self._loaded = (self.space.changes, value) if len(record.value) <= PAGE_BYTES else None
-        return value
+        record = self.space.content(self.inode)
+        return Value(record.value, is_edited(record))
 
     async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
         space, edits = self.space, (cut(0), append(content))

@@ -125,15 +125,12 @@ class KVTree(Tree):
     async def _open(self, inode: FileInode, flags: int, caller: Caller) -> OpenFile:
         if inode.symlink:
             raise errors.LoopDetected(inode.key)
-        record = self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
+        self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
         if not (inode.created or inode.plan or self.mount.is_open(inode.ino)):
             raise errors.Stale("this new key was never stored")
         if flags & os.O_TRUNC and not flags & O_DRAFT:
             await truncate(self.space, inode, request_of(caller))
-            record = self.space.content(inode)
-        file = KVFile(self.space, inode, flags, self.mount)
-        file.keep(record)
-        return file
+        return KVFile(self.space, inode, flags, self.mount)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         """Provisional files come first. The cursor has their names, since they may be stored meanwhile."""
