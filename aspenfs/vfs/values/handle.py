@@ -94,10 +94,11 @@ class ValueHandle(OpenFile):
         reader, request = self.reader, self.request
         if reader is None:
             return await self.target.read(offset, size)
-        if not self.is_key:
+        if not self.is_key and reader.content is None:
             data = await self.target.read(offset, size)
         else:
-            if reader.is_loose or self.writes or not 0 < offset == reader.position < reader.size:
+            goes_on = 0 < offset == reader.position < reader.size and not (reader.is_loose or self.writes)
+            if self.is_key and not goes_on:
                 reader = await self._choose_value(reader, offset, request)
             if reader.content is None and offset < reader.size:
                 raise errors.Lost(
@@ -117,6 +118,8 @@ class ValueHandle(OpenFile):
             has_draft = len(view.handles) > 1 and view.may_have_unlocked_draft
             if (is_behind or has_draft) and await view.notice_lock(self.thread):
                 self.loosen()
+            elif reader.start < 0 and not (is_behind or reader.is_loose):
+                return reader
         if reader.begins_again(offset, request):
             self.end_claim()
             await view.wait_for(lambda other: other.is_written)
@@ -137,9 +140,13 @@ class ValueHandle(OpenFile):
             if reader.size != size:
                 self.record()
 
+    async def newest(self, loaded: bytes | None) -> bytes:
+        """Returns the target's value. Only that of a key can have changed since it was `loaded`."""
+        return (await self.target.load()).content if self.is_key or loaded is None else loaded
+
     async def read_pages(self, offset: int, size: int) -> bytes:
         """Reads for the kernel's pages, which all open files of the inode share."""
-        view, content = self.view, (await self.target.load()).content
+        view, content = self.view, await self.newest(None if self.reader is None else self.reader.content)
         claimant = None if self.writes else view.claimant()
         if self.reader is not None:
             self.reader.uses_pages = True

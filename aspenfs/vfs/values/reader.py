@@ -1,11 +1,11 @@
 """Decides which value an open file reads: the one that it has opened, until it begins again."""
 
-import hashlib
+import zlib
 from typing import Any, Final
 
 from aspenfs.vfs.values.files import Value
 
-_RECORDED_BYTES_MAX: Final = 4096  # of a key's value in the ledger; a larger one is there as its digest
+_RECORDED_BYTES_MAX: Final = 4096  # of a key's value in the ledger; a larger one is there as its checksum
 
 
 class Reader:
@@ -18,7 +18,7 @@ class Reader:
 
     start, position, request = -1, 0, 0
     is_finished = has_met_end = is_loose = uses_pages = False
-    _digest = b""
+    _checksum: int | None = None
 
     def __init__(self, content: bytes | None, size: int) -> None:
         self.content, self.size = content, size
@@ -36,11 +36,11 @@ class Reader:
         if content is self.content:
             return
         if self.content is None:
-            continues = hashlib.sha256(content[: self.size]).digest() == self._digest
+            continues = zlib.crc32(content[: self.size]) == self._checksum
         else:
             continues = content.startswith(self.content)
         if continues or (newest.is_edit and (writes or self.has_met_end or len(content) == self.size)):
-            self.content, self.size, self._digest = content, len(content), b""
+            self.content, self.size, self._checksum = content, len(content), None
 
     def advance(self, offset: int, count: int, request: int) -> bool:
         """Records a read of `count` bytes. Returns whether it has begun or finished the pass."""
@@ -57,12 +57,12 @@ class Reader:
         """Returns a value for the ledger. Only that of a key says anything of the content but its size."""
         content = self.content if is_key else None
         if content is not None and self.size > _RECORDED_BYTES_MAX and not in_full:
-            self._digest = self._digest or hashlib.sha256(content).digest()
+            self._checksum = self._checksum or zlib.crc32(content)
             content = None
-        return content, self.size, self._digest, self.start, self.request, self.is_finished, self.is_loose
+        return content, self.size, self._checksum, self.start, self.request, self.is_finished, self.is_loose
 
     @classmethod
     def adopt(cls, description: tuple[Any, ...]) -> "Reader":
         reader = cls(*description[:2])
-        reader._digest, reader.start, reader.request, reader.is_finished, reader.is_loose = description[2:7]
+        reader._checksum, reader.start, reader.request, reader.is_finished, reader.is_loose = description[2:7]
         return reader

@@ -60,7 +60,7 @@ class WholeValues:
                         if isinstance(handle, WriterHandle):
                             await self._open_writer(handle, request_of(caller), now_ns + WAIT_NS_MAX)
                         else:
-                            await self._open_reader(handle, now_ns + WAIT_NS_MAX)
+                            await self._open_reader(handle, content, now_ns + WAIT_NS_MAX)
             except errors.AspenError:
                 self._remove(handle)
                 raise
@@ -89,18 +89,18 @@ class WholeValues:
         handle.claim_ends_ns = now_ns + CLAIM_NS if content and not handle.writes else 0
         handle.view.handles.append(handle)
 
-    async def _open_reader(self, handle: ValueHandle, end_ns: int) -> None:
+    async def _open_reader(self, handle: ValueHandle, content: bytes, end_ns: int) -> None:
         view, clock = handle.view, self.host.clock
 
         def is_in_the_way(other: ValueHandle) -> bool:
             return other.writes or other.is_outdated(content)
 
-        content = (await handle.target.load()).content
+        content = await handle.newest(content)
         may_be_locked = view.claimed_ns(is_in_the_way) or view.may_have_unlocked_draft
         if may_be_locked and await view.notice_lock(handle.thread):
-            content = (await handle.target.load()).content
+            content = await handle.newest(content)
         while await view.wait_for(is_in_the_way, end_ns):
-            content = (await handle.target.load()).content
+            content = await handle.newest(content)
         self._add_reader(handle, content, clock.monotonic_ns())
         await view.show(handle, content)
 
@@ -280,6 +280,8 @@ class WholeValues:
         handle.view.handles.append(handle)
         if isinstance(handle, WriterHandle):
             self.writers.add(handle)
+            if self.inodes.handle_records[handle.handle][2] is None:  # see `hand_over`
+                self.inodes.handle_records[handle.handle] = inode, handle.direct_io, handle.describe()
             handle.adopt(writer)
         elif handle.reader and not (handle.reader.is_finished or handle.reader.is_loose):
             handle.claim_ends_ns = now_ns + WAIT_NS_MAX
@@ -294,6 +296,10 @@ class WholeValues:
             del self.shared.drafts[key]
 
     def hand_over(self) -> None:
+        for writer in self.writers:
+            # Release 0.3.0 would write into the old value. It gives EIO for a file without a description.
+            if writer.is_key and writer.draft_size is not None:
+                self.inodes.handle_records[writer.handle] = writer.view.inode, writer.direct_io, None
         for view in self.views.values():
             for handle in view.handles:
                 handle.record(in_full=True)

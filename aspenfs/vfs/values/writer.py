@@ -72,6 +72,9 @@ class WriterHandle(ValueHandle):
 
     # --- takeover ---
 
+    def describe_privately(self) -> Any:
+        return self.describe() if self.is_key else super().describe_privately()
+
     def _describe_writer(self) -> Any:
         flags = self.is_written, self.may_begin, self.is_reused, self._is_killed, self._error is not None
         return self.draft_size is not None, self.process, self._authors, tuple(self.earlier), flags

@@ -212,7 +212,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
         check_files(scene, caller, tree, column)
     kept = {OWN_RESTART: "old 00000000 1 ok", OWN_CRASH: "old 00000000 EIO EIO"}
     found = reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)")
-    assert found == kept.get(column, "old EIO EIO EIO")
+    assert found == kept.get(column, "old 00000000 EIO EIO")
     assert host.sh(f"cat {secrets}/draft") == ("new" if column == OWN_RESTART else "old")
     assert interrupted.interrupt() == "EINTR"
     assert not patient.has_result()
