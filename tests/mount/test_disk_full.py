@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -216,3 +217,18 @@ def test_topics_can_be_limited_and_deleted_after_a_restart_on_a_full_disk(small:
     assert wait_for(lambda: os.listdir(topic / "0") == ["1"], RECOVERY_S)
     small.aspen("topic", "delete", "t", "--yes")
     assert_lives(small)
+
+
+@long_only
+def test_a_shell_learns_that_a_full_disk_has_refused_its_key(small: Mount, disk: Path) -> None:
+    """If the disk fills between the last write and the close, only `sync` can report it."""
+    (small.mountpoint / "kv/k").write_text("0")
+    with (disk / "ballast").open("wb", buffering=0) as file, suppress(OSError):
+        while file.write(bytes(CHUNK)):
+            pass
+    script = """for n in $(seq 300); do
+        last=$(cat k)
+        printf %900000d $n > k || exec test $(cat k) = $last
+        [ $(cat k) = $n ] || ! sync k || exit 3
+    done; exit 4"""
+    subprocess.run(["dash", "-c", script], cwd=small.mountpoint / "kv", check=True)

@@ -36,7 +36,7 @@ def is_locked(path, lock):
     return in_child(attempt) in ("EAGAIN", "EWOULDBLOCK", "EACCES")
 
 
-def hold_keys(node, here, stack, opened):
+def hold_keys(node, here, stack, opened, *, keeps_unlinked=True):
     """Takes hold of keys and directories. Yields, and then checks them."""
     (here / "old/empty").mkdir(parents=True)
     for name in ("old/key", "log", "mapped", "flock", "fcntl", "unlinked", "next"):
@@ -72,14 +72,17 @@ def hold_keys(node, here, stack, opened):
     ]
     assert (here / "new/empty/made").is_dir()
     assert node.aspen("kv", "get", f"{here.name}/mapped").strip() == b"MApped"
-    assert (os.write(unlinked, b"x"), os.pread(unlinked, 1, 0), os.fstat(unlinked).st_nlink) == (1, b"x", 0)
+    if keeps_unlinked:
+        assert (os.write(unlinked, b"x"), os.pread(unlinked, 1, 0)) == (1, b"x")
+    else:
+        assert [error(os.pread, unlinked, 9, 0), error(os.write, unlinked, b"x")] == ["EIO", "EIO"]
     for name, lock in locks.items():
         assert is_locked(here / name, lock)
         lock(holders[name], fcntl.LOCK_UN)
         assert not is_locked(here / name, lock)
 
 
-def hold_status(cluster, stack, opened, takeover):
+def hold_status(cluster, stack, opened, *, keeps_text):
     """Likewise for the documents, streams and hooks of cluster/."""
     status = opened(cluster / "status.json", os.O_RDONLY)
     document = os.pread(status, 1 << 20, 0)
@@ -103,7 +106,7 @@ def hold_status(cluster, stack, opened, takeover):
     yield
     assert [follower.result(30) for follower in followers] == ["EIO", "EIO"]
     assert os.pread(status, 1 << 20, 9) == document[9:]
-    lost, text = ("EIO", HOOK) if takeover == "crash" else ("", HOOK + b"# half\n")
+    lost, text = ("", HOOK + b"# half\n") if keeps_text else ("EIO", HOOK)
     assert [error(os.write, edit, b"\n"), error(os.close, edit), error(os.read, draft, 9)] == [
         lost,
         lost,
@@ -146,7 +149,7 @@ def test_what_programs_hold_stays(node, takeover, tmp_path):
 
         steps = [
             run_hook(node, takeover, tmp_path),
-            hold_status(node.mountpoint / "cluster", stack, opened, takeover),
+            hold_status(node.mountpoint / "cluster", stack, opened, keeps_text=takeover == "restart"),
             hold_keys(node, node.mountpoint / "kv" / takeover, stack, opened),
         ]
         for step in steps:

@@ -16,11 +16,13 @@ import pytest
 
 from aspenfs.client import Client, Op
 from aspenfs.kv.levels import SHARED_VALUES
+from aspenfs.limits import MIB
 from tests.mount import whole_readers
-from tests.mount.clients import open_secrets
+from tests.mount.clients import ClientHost, add_client, open_secrets
 from tests.mount.fleets import Fleet, exporting_cluster
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.posix.calls import error
+from tests.mount.releases import THIRD, upgrade
 from tests.sizes import cases, long_only, sized
 
 OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
@@ -450,3 +452,86 @@ def test_the_draft_of_a_secret_outlasts_a_restart_and_its_loss_in_a_crash_is_rep
     assert error(os.close, file) == "EIO"
     assert site.history(path) == [AB]
     assert os.strerror(errno.EIO) in str(site.host.call("status")["warnings"])
+
+
+@long_only
+def test_a_clients_drafts_outlast_its_member_and_without_a_majority_echo_fails():
+    with exporting_cluster(3) as cluster, closing(ClientHost(4, cluster.network)) as client:
+        client.attach(add_client(cluster[1], "all", "roaming", cluster[3], cluster[1]))
+        old, new = client.mountpoint / "kv/old", client.mountpoint / "kv/new"
+        old.write_bytes(OLD)
+        with opened(old, REPLACE) as first, opened(new, REPLACE) as second:
+            cluster[3].kill()
+            os.write(first, A), os.write(second, AB)
+        with Client(cluster[1].state) as keys:
+            assert list(map(Site(client, cluster[1], "kv", keys).history, (old, new))) == [[OLD, A], [AB]]
+        with ExitStack() as stack:
+            paths = [cluster[1].mountpoint / name for name in ("kv/old", "secrets/secret/new")] + [new]
+            script = "exec 3>$f; echo; read go; echo x >&3"
+            shells = [stack.enter_context(running(script, path)) for path in paths]
+            assert [shell.stdout.readline() for shell in shells] == [b"\n"] * 3
+            cluster[2].kill()
+            cluster[1].wait_leaderless()
+            for shell in shells:
+                shell.stdin.close()
+            assert [shell.wait() for shell in shells] == [1] * 3
+
+
+@long_only
+def test_a_daemon_that_cannot_look_into_processes_stores_whole_values_too(own_mount):
+    own_mount.stop()
+    options = f"state_dir={own_mount.state}"
+    command = [
+        "setpriv",
+        "--bounding-set=-sys_ptrace",
+        "mount.aspen",
+        "demo",
+        own_mount.mountpoint,
+        "-o",
+        options,
+    ]
+    subprocess.run(command, env=os.environ | own_mount.environment, check=True)
+    with Client(own_mount.state) as keys:
+        site = Site(own_mount, own_mount, "kv", keys)
+        commands = {"echo a > $f": A, "{ /bin/echo a; /bin/echo b; } > $f": AB, ": > $f": b""}
+        for (line, value), shell in itertools.product(commands.items(), ("bash", "dash")):
+            path = site.fresh()
+            assert (sh(f"{line}; cat $f", path, shell=shell), site.history(path)) == (value, [OLD, value])
+
+
+@long_only
+def test_with_the_option_sync_each_write_is_stored_and_the_last_release_refuses_a_draft():
+    with closing(Mount("sync")) as mount, closing(THIRD()) as release:
+        release.used_by(mount)  # its state has a feature level that allows going back
+        mount.start()
+        upgrade(mount)
+        mount.restart()
+        with Client(mount.state) as keys:
+            site = Site(mount, mount, "kv", keys)
+            with opened(path := site.fresh(), REPLACE) as file:
+                os.write(file, A)
+                assert site.history(path) == [OLD, A]
+        file = os.open(path, REPLACE)
+        mount.restart(), mount.crash()
+        assert os.fstat(file).st_size == 0
+        release.used_by(mount)
+        mount.restart()
+        assert (error(os.write, file, b"x"), error(os.close, file), path.read_bytes()) == ("EIO", "EIO", A)
+
+
+@long_only
+@on("alone")
+def test_one_users_open_values_are_bounded_and_readers_of_one_value_share_it(site):
+    """It comes last, since it pushes the other keys out of the history."""
+    path = site.fresh(b"x" * MIB)
+    with ExitStack() as stack:
+
+        def open_another():
+            os.pread(stack.enter_context(opened(path)), 1, MIB - 1)
+
+        for _ in range(300):
+            open_another()
+        results = [site.put(path, b"%8d" % n * (MIB // 8)) or error(open_another) for n in range(256)]
+        assert results == [""] * 255 + ["ENFILE"]
+        assert sh("cat $f | wc -c", path, user=NOBODY) == b"%d\n" % MIB
+    assert wait_for(lambda: not error(path.read_bytes), 10)
