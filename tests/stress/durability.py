@@ -57,7 +57,7 @@ class Program:
     def __init__(self, name: str, node: Node) -> None:
         self.name, self.home = name, node.mountpoint / "files" / name
         self.told, self.failures, self._numbers = set[int](), 0, itertools.count(1)
-        self._error, self._is_stuck = "", False
+        self._error = self._outage = ""
         self.home.mkdir(0o700)
 
     def step(self, count: int) -> None:
@@ -80,7 +80,7 @@ class Program:
             self.step(3)
             if self.failures == before:
                 return
-        self._is_stuck = True
+        self._outage = f"it has failed {ATTEMPTS} times in a row: {self._error.strip():.300}"
 
     def wait_writing(self) -> None:
         def size() -> int:
@@ -97,12 +97,11 @@ class Program:
         self._error = done.stderr
 
     def finding(self) -> str:
-        if self._is_stuck:
-            return f"it has failed {ATTEMPTS} times in a row: {self._error.strip():.300}"
         for _ in range(ATTEMPTS):
             if isinstance(found := self.stored(), set):
-                lost = sorted(self.told - found)
-                return f"{len(lost)} of {len(self.told)} items are lost, from {lost[0]} on" if lost else ""
+                if lost := self.told - found:
+                    return f"{len(lost)} of {len(self.told)} items are lost, from {min(lost)} on"
+                return self._outage
         return found
 
 
