@@ -339,12 +339,12 @@ class Coherence:
         """Invalidates the attributes, and with `data` the pages, of an inode that was changed by another node
         or outside the mount.
         """
+        if data:
+            self.spared.pop(inode, None)
         if inode in self.deferred:
             self.deferred[inode] = True
             return
         self._invalidated[0].add(inode)
-        if data:
-            self.spared.pop(inode, None)
         self.kernel.invalidate_inode(inode, data)
 
     def end_deferral(self, inode: int) -> None:
