@@ -73,6 +73,8 @@ class PathTracker:
         self._outdated: dict[Step, tuple[int, int]] = {}  # -> the number of the change, and its tick
         self._bypassed: dict[Step, set[int]] = {}  # outdated name -> threads that have used the new one
         self._threads: dict[int, _Thread] = {}
+        # Thread -> tick of its ESTALE, until the repeated call ends. A successor must not refuse that again.
+        self._refused: dict[int, int] = inodes.table("paths.refused")
         self._changes = self._ticks = self._period_began = self._inherited_until = 0
 
     def covers(self, tree: Tree) -> bool:
@@ -206,6 +208,8 @@ class PathTracker:
         self._outdated = {step: change for step, change in self._outdated.items() if change[1] >= now - 1}
         self._bypassed = {step: pids for step, pids in self._bypassed.items() if step in self._outdated}
         self._threads = {pid: state for pid, state in self._threads.items() if state.tick >= now - NAME_TICKS}
+        for pid in [pid for pid, tick in self._refused.items() if tick < now - NAME_TICKS]:
+            del self._refused[pid]
         if now - self._period_began >= NAME_TICKS:
             self._periods[:2] = _Names(), self._periods[0]
             self._period_began = now
@@ -236,6 +240,10 @@ class PathTracker:
         names = self._inodes.table("paths").pop("names", {})
         self._changes, numbers, threads = self._inodes.table("paths").pop("calls", (0, {}, {}))
         self._threads = {pid: _Thread(self._ticks, *fields) for pid, fields in threads.items()}
+        for pid in list(self._refused):
+            self._refused[pid] = self._ticks
+            if _UNKNOWN in self._outdated:
+                self._threads[pid] = _Thread(self._ticks, refused_at=0)
         if any(is_long for _, is_long in names.values()):
             self.keep_inherited()
         for name, (inode, _) in names.items():
@@ -295,6 +303,9 @@ class PathTracker:
             except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
                 self.note_refused(caller)
                 raise
+            finally:
+                if caller.pid in self._refused and caller.pid not in self._threads:
+                    del self._refused[caller.pid]
 
     async def with_cached_path(
         self, reached: Sequence[int], operation: Callable[[], Awaitable[Result]], more: Sequence[Step] = ()
@@ -343,6 +354,7 @@ class PathTracker:
         call.
         """
         self._threads[caller.pid] = _Thread(self._ticks, refused_at=self._changes)
+        self._refused[caller.pid] = self._ticks
 
     def _is_renewed(self, state: _Thread | None, outdated: Sequence[Step], names: Sequence[Name]) -> bool:
         """Whether a request repeats a refused call, and its walk has not used these outdated names."""
