@@ -20,13 +20,15 @@ H = TypeVar("H", bound=OpenValue)
 CLAIM_NS: Final = 10**9
 WAIT_NS_MAX: Final = 2 * CLAIM_NS  # of one call, for all claims together
 _SEARCH_S: Final = 2.0
+_WALK_NS: Final = 10**8  # from the LOOKUP of a stat(2) to its GETATTR
+_WALKERS_MAX: Final = 64
 
 
 class KernelView(Generic[H]):
     """The open files of one inode, oldest first, and the calls that wait for their claims.
 
     The kernel's size is at least `raised_to`. `access` is the mode and owner that it has last been allowed to
-    keep. `walkers` are the threads whose next GETATTR is for a path, since they have just looked it up.
+    keep.
     """
 
     raised_to = 0
@@ -38,7 +40,7 @@ class KernelView(Generic[H]):
         self.inode, self._shared, self._host, self._since_ns = inode, shared, shared.host, now_ns
         self.handles: list[H] = []
         self.queue: list[object] = []
-        self.walkers: list[int] = []
+        self._walkers: dict[int, int] = {}  # the threads that have looked the inode up, and when
 
     # --- claims ---
 
@@ -150,6 +152,16 @@ class KernelView(Generic[H]):
             await handle.store_quietly()
 
     # --- the kernel's size and pages ---
+
+    def note_lookup(self, thread: int) -> None:
+        self._walkers[thread] = self._host.clock.monotonic_ns()
+        if len(self._walkers) > _WALKERS_MAX:
+            del self._walkers[next(iter(self._walkers))]
+
+    def end_walk(self, thread: int) -> bool:
+        """Returns whether a thread's request directly follows its LOOKUP, and so is probably for a path."""
+        began_ns = self._walkers.pop(thread, None)
+        return began_ns is not None and self._host.clock.monotonic_ns() - began_ns < _WALK_NS
 
     def is_divided(self, stored_size: int) -> bool:
         """Whether the stored size may be wrong for some open file."""

@@ -3,7 +3,6 @@
 import os
 import stat
 from itertools import chain
-from typing import Final
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
@@ -17,8 +16,6 @@ from aspenfs.vfs.values.kernel_view import CLAIM_NS, WAIT_NS_MAX, KernelView
 from aspenfs.vfs.values.reader import Reader
 from aspenfs.vfs.values.shared import Shared
 from aspenfs.vfs.values.writer import WriterHandle
-
-_WALKERS_MAX: Final = 64  # of one inode
 
 
 class WholeValues:
@@ -76,8 +73,8 @@ class WholeValues:
     ) -> ValueHandle:
         if (view := self.views.get(inode)) is None:
             view = self.views[inode] = KernelView(inode, self.shared, now_ns)
-        elif thread in view.walkers:
-            view.walkers.remove(thread)
+        else:
+            view.end_walk(thread)
         handle = (WriterHandle if flags & os.O_ACCMODE else ValueHandle)(
             self.shared, view, target, flags, thread, uid
         )
@@ -167,8 +164,8 @@ class WholeValues:
         if (view := self.views.get(inode)) is not None:
             if view.is_divided(attr.size):
                 timeouts, attr = UNCACHED, _with_size(attr, view.shown_size(attr.size))
-                if walker and walker not in view.walkers:
-                    view.walkers = [*view.walkers[1 - _WALKERS_MAX :], walker]
+                if walker:
+                    view.note_lookup(walker)
             view.note_kept(attr)
         # While the kernel applies a new size, fstat(2) on another CPU can take the old one for valid.
         return timeouts if self._sizes.note(inode, attr.size) else timeouts._replace(attr_timeout_s=0.0), attr
@@ -182,12 +179,13 @@ class WholeValues:
         view = self.views.get(inode)
         if view is None or not view.is_divided(attr.size):
             return self.for_kernel(inode, timeouts, attr)
+        is_by_path = view.end_walk(thread) and file is None
         if file is not None:
             own = [file]
         elif all(one.size in (None, attr.size) and not one.writes for one in view.handles):
-            own, view.walkers = [], [one for one in view.walkers if one != thread]
+            own = []
         else:
-            own = [*await self._handles_of(view, thread)]
+            own = [*await self._handles_of(view, thread, is_by_path=is_by_path)]
             if not (own or attr.size):  # for `test -s` of a new pid file; an open will wait for its draft
                 own = [one for one in view.handles if one.is_key and one.is_written]
         sizes = []
@@ -195,6 +193,7 @@ class WholeValues:
             if isinstance(handle, ValueHandle):
                 await handle.follow()
                 sizes += [] if handle.size is None else [handle.size]
+                sizes += [attr.size] if is_by_path and handle.draft_size is None else []
             if isinstance(handle, WriterHandle) and handle.thread == thread:
                 handle.end_truncation()
         # With several files open, a size that is too large gives a short read, and no value that is cut.
@@ -210,12 +209,13 @@ class WholeValues:
             self._sizes.note(inode, attr.size)
         return UNCACHED, attr
 
-    async def _handles_of(self, view: KernelView[ValueHandle], thread: int) -> list[ValueHandle]:
+    async def _handles_of(
+        self, view: KernelView[ValueHandle], thread: int, *, is_by_path: bool
+    ) -> list[ValueHandle]:
         """Returns the open files that a thread's GETATTR may be about. fstat(2) sends no handle."""
         process, sized = Thread(thread).process, [one for one in view.handles if one.size is not None]
-        if is_by_path := thread in view.walkers:
-            view.walkers.remove(thread)
-            sized = [one for one in sized if one.draft_size is not None]
+        if is_by_path:  # a read under way still counts, since the LOOKUP may have been another call's
+            sized = [one for one in sized if one.draft_size is not None or _is_reading(one)]
         own = [one for one in sized if one.process == process]
         if not (own or is_by_path or any(one.process == process for one in view.handles)):
             inherited = await view.search(lambda search: list(search.descriptors(process)))
@@ -303,6 +303,11 @@ class WholeValues:
         for view in self.views.values():
             for handle in view.handles:
                 handle.record(in_full=True)
+
+
+def _is_reading(handle: ValueHandle) -> bool:
+    reader = handle.reader
+    return reader is not None and not reader.is_finished and (reader.start >= 0 or handle.claims)
 
 
 def _with_size(attr: Attr, size: int) -> Attr:
