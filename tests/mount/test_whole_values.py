@@ -339,6 +339,8 @@ def test_a_reader_keeps_its_value_and_its_size_and_a_key_is_read_anew_from_its_s
         site.put(path, A)
         assert wait_for(lambda: sh("stat -c %s $f", path) == b"2\n", 10)
         assert os.fstat(file).st_size == len(BIG)
+        os.close(os.open(path, os.O_PATH))  # a LOOKUP without a GETATTR
+        assert os.fstat(file).st_size == len(BIG)
         assert int(subprocess.check_output(["stat", "-c", "%s", "-"], stdin=file)) == len(BIG)
         assert head + os.read(file, 1 << 20) == BIG
         site.put(path, b"x" + BIG)
@@ -439,10 +441,13 @@ def test_drafts_and_readers_of_keys_go_on_under_a_successor(site, whose, event):
 @long_only
 @on("member secret", "client secret")
 def test_the_draft_of_a_secret_outlasts_a_restart_and_its_loss_in_a_crash_is_reported(site, hosts):
-    path = site.fresh(None)
-    with opened(path, REPLACE) as file:
+    path, rotated = site.fresh(None), site.fresh(BIG)
+    with opened(path, REPLACE) as file, opened(rotated) as reader:
         os.write(file, A)
+        for _ in range(12):  # more than the versions that are kept
+            site.put(rotated, A)
         site.host.restart()
+        assert os.read(reader, MIB) == BIG
         assert os.fstat(file).st_size == 2
         os.write(file, b"b\n")
     file = os.open(path, REPLACE)

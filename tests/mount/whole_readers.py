@@ -29,7 +29,10 @@ async function loop(read) {
       const text = (await read(path)).toString();
       result.reads++;
       if (!isWhole(text)) result.wrong.push(`node ${path}: ${text.length} bytes, ${text.slice(0, 50)}`);
-    } catch (error) { result.errors[error.code] = (result.errors[error.code] || 0) + 1; }
+    } catch (error) {
+      const cause = `${path.split("/").pop()}: ${error.syscall}: ${error.code}`;
+      result.errors[cause] = (result.errors[cause] || 0) + 1;
+    }
   } while (Date.now() < end);
 }
 Promise.all([fs.readFileSync, fs.promises.readFile].map(loop))
@@ -90,7 +93,7 @@ def main(seconds, ways, *paths):
             try:
                 content = WAYS[way](path)
             except OSError as error:
-                errors[error.strerror] += 1
+                errors[f"{os.path.basename(path)}: {error.strerror}"] += 1
                 time.sleep(0.05)
                 continue
             reads += 1

@@ -115,7 +115,7 @@ class Scene:
             ):
                 reader = CLEANUP.enter_context(subprocess.Popen([*command, *paths], stdout=subprocess.PIPE))
                 CLEANUP.callback(reader.kill)
-                yield name, reader
+                yield name, host, reader
 
     def disturb(self, event, host):
         host = self.cluster.wait_leader() if event == "failover" else host
@@ -155,11 +155,11 @@ def run(arguments: argparse.Namespace) -> int:
     scene.is_over.set()
     for writer in writers:
         writer.result()
-    for name, reader in readers:
+    for name, host, reader in readers:
         result = json.loads(reader.communicate()[0])
         scene.counts[f"reads by {name}"] += result["reads"]
         scene.counts.update(
-            {f"reads that failed: {cause}": count for cause, count in result["errors"].items()}
+            {f"reads that failed on {host}: {cause}": count for cause, count in result["errors"].items()}
         )
         for wrong in result["wrong"]:
             scene.found(wrong)

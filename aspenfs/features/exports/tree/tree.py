@@ -337,6 +337,18 @@ class RemoteTree(Tree):
     # --- opening ---
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        file = await self._open(ino, flags)
+        if isinstance(file, RemoteSecret) and not flags & os.O_ACCMODE:
+            try:
+                await file.load()  # a large one takes a second call
+            except errors.AspenError as error:
+                await file.release()
+                if not isinstance(error, errors.Lost):
+                    raise
+                return await self._open(ino, flags)  # the member has gone between the two
+        return file
+
+    async def _open(self, ino: int, flags: int) -> RemoteFile:
         inode, opened = self._inodes.find(ino), list[RemoteFile]()
         check = partial(self._files.check_forfeited, inode) if flags & os.O_TRUNC else None
         if check is not None:
@@ -456,7 +468,7 @@ class RemoteTree(Tree):
         inode, after_crash = self._inodes.find(ino), self._remote.after_crash
         file = self._file_type.reopen(self._files, inode, fields["file"], after_crash=after_crash)
         if isinstance(file, RemoteSecret):
-            file.size = fields["size"]
+            file.size, file.content = fields["size"], fields.get("content")
         return file
 
     async def sync(self) -> None:

@@ -96,10 +96,11 @@ class RemoteSecret(RemoteValue):
         return self.size if is_changed and not self._is_discarded else None
 
     def describe_privately(self) -> dict[str, Any]:
-        return {"file": self.describe(), "size": self.size}
+        return {"file": self.describe(), "size": self.size, "content": self.content}
 
     async def load(self) -> Value:
-        return Value(await self.read(0, DATA_BYTES_MAX))
+        self.content = await self.read(0, DATA_BYTES_MAX)
+        return Value(self.content)
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None

@@ -2,11 +2,12 @@
 
 The ledger must hold no value. So it gets the opener, the version, and a digest of the content under a key
 that only an unsealed node has. The successor reads the file again as that user, so the seal, the policies and
-the audit trail apply, and serves it if the digest is the same.
+the audit trail apply, and serves it if the digest is the same. A handover also passes the content on, in case
+that version is gone by then.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from aspenfs import errors
 from aspenfs.vfs.bytes_file import FrozenFile
@@ -42,6 +43,9 @@ class Reader(FrozenFile, ValueFile):
     def describe(self) -> ReaderRecord | bytes:
         return self._record
 
+    def describe_privately(self) -> Any:
+        return None if isinstance(self._record, bytes) else (self._record, self.content)
+
     async def load(self) -> Value:
         return Value(self.content)
 
@@ -49,12 +53,20 @@ class Reader(FrozenFile, ValueFile):
 class InheritedReader(ValueFile):
     """A file that an earlier daemon has opened for reading. `load` returns its content and the digest now."""
 
-    def __init__(self, record: ReaderRecord, load: Callable[[], Awaitable[tuple[bytes, bytes]]]) -> None:
-        self._record, self._load = record, load
+    def __init__(
+        self,
+        record: ReaderRecord,
+        load: Callable[[], Awaitable[tuple[bytes, bytes]]],
+        kept: bytes | None = None,
+    ) -> None:
+        self._record, self._load, self._kept = record, load, kept
         self._content: bytes | None = None
 
     def describe(self) -> ReaderRecord:
         return self._record
+
+    def describe_privately(self) -> Any:
+        return self._record, self._kept if self._content is None else self._content
 
     async def read(self, offset: int, size: int) -> bytes:
         return (await self.load()).content[offset : offset + size]
@@ -66,9 +78,11 @@ class InheritedReader(ValueFile):
         if self._content is None:
             try:
                 content, digest = await self._load()
-            except (errors.NotFound, errors.AccessDenied, errors.InvalidArgument) as error:
+            except errors.NotFound:
+                content, digest = b"", b""
+            except (errors.AccessDenied, errors.InvalidArgument) as error:
                 raise errors.Lost(f"this open file cannot be read again: {error}") from None
-            if digest != self._record.digest:
+            self._content = content if digest == self._record.digest else self._kept
+            if self._content is None:
                 raise errors.Lost("the content of this open file is gone: open it again")
-            self._content = content
         return Value(self._content)

@@ -391,9 +391,10 @@ class SecretsTree(Tree):
             raise errors.Lost("a draft was in the memory of the previous daemon")
         if isinstance(description, bytes):
             return Reader(description, description)
-        record = ReaderRecord(*description)
+        fields, kept = description if isinstance(description[0], tuple) else (description, None)
+        record = ReaderRecord(*fields)
         place = place._replace(uid=record.uid, gid=record.gid)
-        return InheritedReader(record, partial(self._read_again, place, record))
+        return InheritedReader(record, partial(self._read_again, place, record), kept)
 
     async def _read_again(self, place: UserPath, record: ReaderRecord) -> tuple[bytes, bytes]:
         area, who, below = await self._at(place, record.pid)
