@@ -168,6 +168,7 @@ def prepare(world: World, node: Node) -> None:
 def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fault]]:
     """Runs the programs on a node during the body, which gets the list of its faults. Then judges them."""
     world.explain(*ABSENT, r"in the memory of the previous daemon", r"has not stored yet is lost")
+    world.explain(r"may not be stored: (secrets|forge|cluster)/")
     prepare(world, node)
     defers = [] if len(world.nodes) == 1 else [APPEND, WRITE] + [NAME] * node.is_nowsync
     faults: list[Fault] = []
