@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from aspenfs.daemon.tasks import BackgroundTasks
-from aspenfs.fuse import handshake, mounts
+from aspenfs.fuse import handshake, mounts, tap
 from aspenfs.host.system import SystemClock
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.types import put
@@ -24,9 +24,12 @@ def value_host(
         mount = mounts.find_mount(mountpoint)
         return None if mount is None else mount.minor
 
+    def is_paused() -> bool:
+        return stop.is_set() or tap.device() < 0
+
     check = None if store is None else partial(_check_store, store)
     maps_direct_io = handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE
-    return ValueHost(tasks, SystemClock(), check, stop.is_set, device, sees_locks, maps_direct_io)
+    return ValueHost(tasks, SystemClock(), check, is_paused, device, sees_locks, maps_direct_io)
 
 
 async def _check_store(store: "NodeStore") -> None:

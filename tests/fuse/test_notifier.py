@@ -523,3 +523,8 @@ def until(condition: Callable[[], bool]) -> bool:
             return False
         time.sleep(0.001)
     return True
+
+
+def test_attributes_that_are_dropped_before_the_session_cause_no_warning(caplog):
+    Notifier().drop_attributes(5)
+    assert not caplog.records

@@ -21,7 +21,7 @@ class ValueHost(NamedTuple):
     tasks: Tasks
     clock: Clock
     check_store: Callable[[], Awaitable[None]] | None  # raises NoQuorum or NoSpace; a client has none
-    is_stopping: Callable[[], bool]  # whether the daemon has ceased to read requests
+    is_paused: Callable[[], bool]  # whether the daemon reads no requests yet, or no more
     device: Callable[[], int | None]  # the mount's minor number
     sees_locks: bool  # otherwise the kernel keeps locks to itself
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping

@@ -218,7 +218,7 @@ class WriterHandle(ValueHandle):
         host, steps_left = self.shared.host, _TIMER_STEPS
         while timer is self._timer:
             await host.tasks.wait(timer, _TIMER_STEP_S)
-            if timer is self._timer and self.is_written and not (self._is_busy or host.is_stopping()):
+            if timer is self._timer and self.is_written and not (self._is_busy or host.is_paused()):
                 steps_left -= 1
                 if steps_left <= 0:
                     await self.store_quietly()
@@ -235,7 +235,7 @@ class WriterHandle(ValueHandle):
     async def wait_stored(self) -> None:
         count = self._ended_count
         while self.is_key and self.is_written and self._ended_count == count:
-            await (self.store_quietly() if self.shared.host.is_stopping() else self.view.wait_changed())
+            await (self.store_quietly() if self.shared.host.is_paused() else self.view.wait_changed())
 
     async def _store(self, *, is_heard: bool = False) -> None:
         """`is_heard` means that the caller's error reaches a program that asks for it."""
