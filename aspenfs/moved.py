@@ -1,8 +1,8 @@
-"""Keeps imports working that were written against release 0.2.0.
+"""Keeps imports and `python -m` working that were written against an earlier release.
 
-`moved.txt` lists the modules that have moved since, and the names that have changed. Each import of an old
-name looks up the new one, and gives a DeprecationWarning that names it. `aspenfs/__init__.py` installs the
-finder. No module of this package uses an old name.
+`moved.txt` lists the modules that have moved since, and the names that have changed. It is read when a module
+or a name is not found. Each use of an old name gives a DeprecationWarning that names the new one.
+`aspenfs/__init__.py` installs the finder. No module of this package uses an old name.
 """
 
 import importlib
@@ -10,15 +10,26 @@ import os
 import sys
 import warnings
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from types import CodeType, ModuleType
 
 _PACKAGE = "aspenfs."
 _DIRECTORY = os.path.dirname(__file__)
+# The modules of the table that still exist. Only they get a `__getattr__`, which slows each access down.
+KEPT = {
+    "cli.aspen", "cli.backup", "cli.completion", "cli.install_system", "cli.mount", "cli.remount",
+    "cluster.raft", "daemon.tasks", "features.forge.cli.gitea_import.source",
+    "features.secrets.tree.plain_keys", "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw",
+    "fuse.tap", "fuse.turns", "host.descendants", "kv.journal", "kv.leases", "kv.watch", "limits",
+    "sim.cluster", "sim.disk_image", "sim.faults", "sim.invariants", "sim.machine", "sim.network",
+    "sim.process", "sim.releases", "sim.scheduler", "sim.simulation", "sim.state", "sim.threads", "sim.world",
+    "vfs.coherence", "vfs.inodes", "vfs.permissions",
+}  # fmt: skip
 
 
-def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
+@cache
+def _table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
     """Returns the new name of each old module, and for each old module its changed names."""
     modules: dict[str, str] = {}
     names: dict[str, dict[str, str]] = {}
@@ -35,22 +46,48 @@ def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
     return modules, names
 
 
-MODULES, NAMES = _read_table()
+def __getattr__(name: str) -> object:
+    if name not in ("MODULES", "NAMES"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _table()[name == "NAMES"]
+
+
+def _path(module: str) -> str:
+    return os.path.join(_DIRECTORY, *module.split(".")[1:])
+
+
+def _exists(module: str) -> bool:
+    return any(os.path.isfile(_path(module) + end) for end in (".py", "/__init__.py"))
+
+
+def _new_module(old: str) -> str:
+    """Returns the module that has replaced `old`, by its own line or by that of its package, or ""."""
+    if new := _table()[0].get(old):
+        return new
+    package, _, name = old.rpartition(".")
+    new = package and _new_module(package)
+    return f"{new}.{name}" if new and _exists(f"{new}.{name}") else ""
 
 
 def _resolve(old_module: str, name: str) -> object:
-    """Returns what `name` meant in `old_module`. It is the `__getattr__` of each module in the table."""
-    if f"{old_module}.{name}" in MODULES:
-        return importlib.import_module(f"{old_module}.{name}")
-    elsewhere, _, new_name = NAMES[old_module].get(name, name).rpartition(":")
-    new_module = _PACKAGE + elsewhere if elsewhere else MODULES[old_module]
-    found = {} if name.startswith("__") else vars(importlib.import_module(new_module))
-    if name == "__all__" and new_module != old_module:  # for `from old_module import *`
-        public = (one for one in vars(importlib.import_module(new_module)) if not one.startswith("_"))
-        return [*public, *NAMES[old_module]]
+    """Returns what `name` meant in `old_module`. It is the `__getattr__` of each old module."""
+    missing, child = (
+        AttributeError(f"module {old_module!r} has no attribute {name!r}"),
+        f"{old_module}.{name}",
+    )
+    if (name.startswith("__") and name != "__all__") or _exists(child):  # imports ask for these all the time
+        raise missing
+    changed = _table()[1].get(old_module, {})
+    if name not in changed and _new_module(child):
+        return importlib.import_module(child)
+    elsewhere, _, new_name = changed.get(name, name).rpartition(":")
+    new_module = _PACKAGE + elsewhere if elsewhere else _new_module(old_module)
+    found = vars(importlib.import_module(new_module))
+    if name == "__all__":  # for `from old_module import *`
+        return [*(one for one in found if not one.startswith("_")), *changed]
     if new_name not in found:
-        raise AttributeError(f"module {old_module!r} has no attribute {name!r}")
-    warnings.warn(f"{old_module}.{name} is now {new_module}.{new_name}", DeprecationWarning, stacklevel=2)
+        raise missing
+    warnings.warn(f"{child} is now {new_module}.{new_name}", DeprecationWarning, stacklevel=2)
     return found[new_name]
 
 
@@ -68,22 +105,30 @@ class _MovedLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = partial(_resolve, module.__name__)
 
+    def get_code(self, fullname: str) -> CodeType:
+        """Returns what `python -m` runs."""
+        call = f"runpy.run_module({_new_module(fullname)!r}, run_name='__main__', alter_sys=True)"
+        return compile(f"import runpy; {call}", fullname, "exec")
+
 
 class _Finder:
     @staticmethod
     def find_spec(
         name: str, path: Sequence[str] | None, target: ModuleType | None = None, /
     ) -> ModuleSpec | None:
-        if name not in MODULES:
+        if not name.startswith(_PACKAGE):
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is not None and spec.origin is not None:  # a folder left with only __pycache__ has no origin
-            if type(spec.loader) is SourceFileLoader:
+            if name.removeprefix(_PACKAGE) in KEPT and type(spec.loader) is SourceFileLoader:
                 spec.loader = _KeptLoader(name, spec.origin)
             return spec
+        if not (new := _new_module(name)):
+            return None
         spec = ModuleSpec(name, _MovedLoader(name, __file__))
-        # Somebody may have added a module of their own to the old folder, such as trees/notes.py.
-        spec.submodule_search_locations = [os.path.join(_DIRECTORY, *name.split(".")[1:])]
+        if os.path.isdir(_path(new)) or any(old.startswith(f"{name}.") for old in _table()[0]):
+            # Somebody may have added a module of their own to the old folder, such as trees/notes.py.
+            spec.submodule_search_locations = [_path(name)]
         return spec
 
 

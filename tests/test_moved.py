@@ -60,6 +60,7 @@ def test_each_line_of_the_table_leads_somewhere_and_no_old_name_has_a_new_meanin
         importlib.import_module(new)
         module = importlib.import_module(old)
         assert old == new or "__file__" not in vars(module) or old == "aspenfs.cluster.raft"
+        assert ("__file__" in vars(module)) == (old.removeprefix("aspenfs.") in moved.KEPT), old
         for name in moved.NAMES[old]:
             assert name not in vars(module), f"{old}.{name}"
             getattr(module, name)
@@ -85,3 +86,24 @@ def test_an_old_name_warns_at_the_line_that_uses_it(old, new):
 def test_an_unknown_name_is_an_import_error():
     assert "ImportError: cannot import name 'Nothing'" in python("from aspenfs.views import Nothing").stderr
     assert "No module named 'aspenfs.views.nothing'" in python("import aspenfs.views.nothing").stderr
+
+
+def test_the_table_is_read_only_when_an_old_name_is_asked_for():
+    done = python(
+        """import sys
+sys.addaudithook(lambda event, args: event == "open" and "moved.txt" in str(args[0]) and print("read"))
+import aspenfs.cli.aspen, aspenfs.cli.mount, aspenfs.client.api, aspenfs.daemon.node
+aspenfs.daemon.trees.load_features()
+print("started")
+from aspenfs.blobs.store import BlobStats, BlobStore"""
+    )
+    assert done.stdout == "started\nread\n", done.stderr
+
+
+@pytest.mark.parametrize(
+    "module", ["runtime.keyholder.process", "features.secrets.service.keyholder.process"]
+)
+def test_a_released_daemon_can_start_its_child_by_the_old_name(module):
+    command = [sys.executable, "-m", f"aspenfs.{module}", "1"]
+    done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+    assert "Socket operation on non-socket" in done.stderr  # its main has run, and wants a socket as input

@@ -4,6 +4,7 @@ particular feature.
 
 import importlib
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from aspenfs import errors
+from aspenfs import errors, features
 from aspenfs.control.command import Command
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features import Feature, records
@@ -33,13 +34,9 @@ def load_features() -> None:
     successor does so while its predecessor still serves.
     """
     for record in records():
-        for part in ("tree.tree", "service.rpc"):
-            name = f"aspenfs.features.{record.name}.{part}"
-            try:
-                importlib.import_module(name)
-            except ModuleNotFoundError as error:
-                if not name.startswith(error.name or "?"):  # else the feature has no such part
-                    raise
+        for part in (f"{record.name}/tree/tree", f"{record.name}/service/rpc"):
+            if os.path.exists(f"{features.__path__[0]}/{part}.py"):
+                importlib.import_module(f"{features.__name__}.{part.replace('/', '.')}")
 
 
 class Trees:
