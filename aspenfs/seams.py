@@ -114,3 +114,17 @@ class PeerCallbacks(PeerRequests, Protocol):
         """Registers a synchronous handler of `kind`. It gets the sender's id, the body and `done`, and cannot
         be cancelled.
         """
+
+
+class Succession(Protocol):
+    """Passes descriptors from a daemon that hands over to its successor. The keeper holds them meanwhile,
+    reads nothing from them, and closes them when a successor is ready.
+    """
+
+    def leave(self, name: str, descriptor: int) -> None:
+        """Leaves a copy of `descriptor` to the successor. Call it in `Feature.hand_over`."""
+
+    def take(self, name: str) -> int | None:
+        """Returns what the previous daemon has left, for the caller to close. Call it before the mount is
+        ready. If this daemon fails to start, the next one gets the same.
+        """

@@ -94,7 +94,7 @@ class Takeover:
             self.slots, self.follows_crash, connection, lambda: stays() and not self.is_keeper_gone, end
         )
 
-    # --- `features.resources.Succession` ---
+    # --- `seams.Succession` ---
 
     def leave(self, name: str, descriptor: int) -> None:
         send(self._channel, {"is": "leaving"}, {name: descriptor})

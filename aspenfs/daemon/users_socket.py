@@ -18,9 +18,9 @@ from aspenfs import errors
 from aspenfs.control import server
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.features.files.core import acl
-from aspenfs.features.resources import Succession
 from aspenfs.host.local_user import LocalUser, MountView
 from aspenfs.host.paths import StateDirectory, users_socket
+from aspenfs.seams import Succession
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ from aspenfs.features.record import Feature
 MODULES: Final = (
     "aspenfs.features.files.feature",
     "aspenfs.features.kv.feature",
+    "aspenfs.features.access",
     "aspenfs.features.secrets.feature",
     "aspenfs.features.site.feature",
     "aspenfs.features.forge.feature",

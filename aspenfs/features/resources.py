@@ -11,26 +11,12 @@ from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features.files.core.volume import Tasks, Volume
 from aspenfs.host.local_user import MountView
 from aspenfs.kv.store import Store
-from aspenfs.seams import Clock, PeerCallbacks
+from aspenfs.seams import Clock, PeerCallbacks, Succession
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree, Usage
 
 T = TypeVar("T")
-
-
-class Succession(Protocol):
-    """Passes descriptors from a daemon that hands over to its successor. The keeper holds them meanwhile,
-    reads nothing from them, and closes them when a successor is ready.
-    """
-
-    def leave(self, name: str, descriptor: int) -> None:
-        """Leaves a copy of `descriptor` to the successor. Call it in `Feature.hand_over`."""
-
-    def take(self, name: str) -> int | None:
-        """Returns what the previous daemon has left, for the caller to close. Call it before the mount is
-        ready. If this daemon fails to start, the next one gets the same.
-        """
 
 
 class ClientPort(Protocol):

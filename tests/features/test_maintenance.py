@@ -7,8 +7,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.features import Feature
-from aspenfs.features.secrets import feature
+from aspenfs.features import Feature, access
 from aspenfs.features.secrets.service.audit.trail import AuditTrail
 from aspenfs.features.topics import feature as topics
 
@@ -17,10 +16,10 @@ from aspenfs.features.topics import feature as topics
     ("record", "work", "error", "pause_s"),
     [
         (
-            feature.FEATURE,
+            access.FEATURE,
             "aspenfs.features.secrets.core.maintenance.SecretsMaintenance.take_turn",
             errors.NoQuorum("cut off"),
-            feature.LOOK_S,
+            access.LOOK_S,
         ),
         (
             topics.FEATURE,
@@ -43,10 +42,10 @@ def test_upkeep_outlives_a_failure(
 
     async def main() -> None:
         trail = Mock(AuditTrail, batches=MagicMock(), copy_problems={})
-        tree = MagicMock(core=MagicMock(audit=trail, seal=AsyncMock()))
+        part = MagicMock(audit=trail, seal=AsyncMock())
         assert record.run is not None
         with patch(work, fail_once), trio.move_on_after(1000):
-            await record.run(Mock(unseal=None), tree)
+            await record.run(Mock(), part)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert began_s[1] - began_s[0] == pause_s

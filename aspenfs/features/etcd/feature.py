@@ -49,7 +49,7 @@ def _problems(supervisor: EtcdSupervisor | None) -> Sequence[ClusterProblem]:
 
 FEATURE: Final = Feature(
     name="etcd",
-    requires=("kv", "secrets"),
+    requires=("kv", "access", "secrets"),
     make_service=_make,
     control=_control,
     begin=_begin,

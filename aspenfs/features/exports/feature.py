@@ -27,7 +27,7 @@ def _control(resources: Resources, server: ClientServer) -> Mapping[str, Command
 
 FEATURE: Final = Feature(
     name="exports",
-    requires=("files", "kv", "secrets", "snapshots"),
+    requires=("files", "kv", "access", "secrets", "snapshots"),
     make_service=_make_service,
     commands={
         "export": (

@@ -48,10 +48,10 @@ def _make(resources: Resources) -> ForgeTree:
 def _service(resources: Resources, tree: ForgeTree) -> ForgeService:
     from aspenfs.features.forge.service.context import ForgeService
     from aspenfs.features.forge.service.host import GitHost
-    from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.features.secrets.core.router import AccessCore
 
     assert isinstance(tree.host, GitHost)
-    return ForgeService(tree.forge, tree.host, tree.people, resources.part(SecretsTree).core, resources)
+    return ForgeService(tree.forge, tree.host, tree.people, resources.part(AccessCore), resources)
 
 
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
@@ -114,7 +114,7 @@ def _events(resources: Resources, tree: ForgeTree) -> EventDecoder:
 
 FEATURE: Final = Feature(
     name="forge",
-    requires=("secrets", "site"),
+    requires=("access", "secrets", "site"),
     make=_make,
     events=_events,
     chunks={KEYSPACE: chunks_of},

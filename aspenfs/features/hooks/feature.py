@@ -40,7 +40,7 @@ def _monitor(resources: Resources, hooks: HookService) -> Monitor:
 
 FEATURE: Final = Feature(
     name="hooks",
-    requires=("secrets", "topics", "status"),
+    requires=("access", "secrets", "topics", "status"),
     make_service=_make_service,
     commands={
         "hook": ("aspenfs.features.hooks.cli.hook", "hook", "Act on events: programs, webhooks, forwards.")

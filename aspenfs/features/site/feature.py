@@ -20,12 +20,12 @@ def _pages(resources: Resources) -> BaseRoute:
     from aspenfs.features.site.web.route import PagesRoute
 
     def load() -> ASGIApp:
-        from aspenfs.features.secrets.tree.tree import SecretsTree
+        from aspenfs.features.secrets.core.router import AccessCore
         from aspenfs.features.site.web.site import Site
 
-        return Site(resources.part(SecretsTree).core, resources.status)
+        return Site(resources.part(AccessCore), resources.status)
 
     return PagesRoute(load)
 
 
-FEATURE: Final = Feature(name="site", requires=("secrets",), fallback_route=_pages)
+FEATURE: Final = Feature(name="site", requires=("access", "secrets"), fallback_route=_pages)

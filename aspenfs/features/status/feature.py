@@ -49,11 +49,11 @@ def _control(resources: Resources, tree: ClusterTree) -> Mapping[str, Command]:
 
 
 def _routes(resources: Resources, tree: ClusterTree) -> Sequence[BaseRoute]:
-    from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.features.secrets.core.router import AccessCore
     from aspenfs.features.status.tree.tree import metrics as render
     from aspenfs.features.status.web import events, metrics
 
-    core, collect = resources.part(SecretsTree).core, resources.metrics or dict
+    core, collect = resources.part(AccessCore), resources.metrics or dict
     return [events.route(tree.stream, core), metrics.route(lambda: render({"metrics": collect()}), core)]
 
 
@@ -71,7 +71,7 @@ def _figures(tree: ClusterTree) -> Mapping[str, int]:
 
 FEATURE: Final = Feature(
     name="status",
-    requires=("files", "secrets"),
+    requires=("files", "access", "secrets"),
     make=_make,
     essential=_essential,
     commands={

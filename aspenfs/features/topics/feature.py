@@ -57,11 +57,11 @@ def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
 
 
 def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
-    from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.features.secrets.core.router import AccessCore
     from aspenfs.features.site.web.route import SectionRoute
     from aspenfs.features.topics.web import api
 
-    secrets = resources.part(SecretsTree).core
+    secrets = resources.part(AccessCore)
 
     def add_to(site: Site) -> None:
         from aspenfs.features.topics.web import pages
@@ -112,7 +112,7 @@ def _monitor(resources: Resources, tree: TopicsTree) -> Monitor:
 
 FEATURE: Final = Feature(
     name="topics",
-    requires=("secrets", "site"),
+    requires=("access", "secrets", "site"),
     make=_make,
     chunks={b"q/": _chunks_of},
     commands={

@@ -9,8 +9,7 @@ from aspenfs.control.command import Call, Command
 from aspenfs.features.etcd.core import rights
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
-from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.kv import leases
 from aspenfs.kv.keys import KEYS
 
@@ -19,7 +18,7 @@ _CERT_LOGIN: Final = "auth/cert/login"
 
 def permit_commands(resources: Resources) -> dict[str, Command]:
     assert isinstance(resources.store, NodeStore)
-    secrets = resources.part(SecretsTree).core
+    secrets = resources.part(AccessCore)
     return {
         "etcd.login": Command(partial(_login, secrets), small=True),
         "etcd.certificate": Command(partial(_certificate, secrets), small=True),
@@ -27,7 +26,7 @@ def permit_commands(resources: Resources) -> dict[str, Command]:
     }
 
 
-async def _login(secrets: SecretsCore, call: Call) -> Any:
+async def _login(secrets: AccessCore, call: Call) -> Any:
     """Returns a new token for a name and a password. The engine limits and audits the attempts."""
     params = call.params
     caller, path = CallerCredentials(remote=params["remote"]), f"auth/userpass/login/{params['name']}"
@@ -36,7 +35,7 @@ async def _login(secrets: SecretsCore, call: Call) -> Any:
     return response.auth["client_token"]
 
 
-async def _certificate(secrets: SecretsCore, call: Call) -> Any:
+async def _certificate(secrets: AccessCore, call: Call) -> Any:
     """Returns a token for the `certificates` of a handshake: `token`, if a login would give one like it."""
     params = call.params
     caller = CallerCredentials(remote=params["remote"], certificates=tuple(params["certificates"]))
@@ -49,7 +48,7 @@ async def _certificate(secrets: SecretsCore, call: Call) -> Any:
     return response.auth["client_token"]
 
 
-async def _permit(secrets: SecretsCore, store: NodeStore, call: Call) -> bool:
+async def _permit(secrets: AccessCore, store: NodeStore, call: Call) -> bool:
     """Returns whether a token has all `needs`. Raises AccessDenied if it is not valid.
 
     The audit trail names the first need that changes something, or else the first.

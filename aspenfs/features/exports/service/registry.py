@@ -23,7 +23,7 @@ from aspenfs.features.exports.core.export import SECRETS, Export, ExportPath
 from aspenfs.features.exports.core.protocol import LoginRequest
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
 from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
 from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.features.secrets.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.lru import Lru
@@ -68,7 +68,7 @@ class Registry:
     administrator, under whom the changes of policies and tokens are audited.
     """
 
-    def __init__(self, secrets: SecretsCore) -> None:
+    def __init__(self, secrets: AccessCore) -> None:
         self._secrets = secrets
         self._exports: Lru[str, StoredExport] = Lru(_EXPORTS_KEPT)
 

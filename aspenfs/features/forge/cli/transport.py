@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import failures
-from aspenfs.features.secrets.cli.secrets import prefers_login
+from aspenfs.features.secrets.cli.requests import prefers_login
 
 if TYPE_CHECKING:
     from aspenfs.features.secrets.cli.saved_logins import SavedLogin

@@ -6,7 +6,7 @@ from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,5 +14,5 @@ class ForgeService:
     forge: Forge
     host: GitHost
     people: PrincipalResolver
-    secrets: SecretsCore  # checks tokens and their policies
+    secrets: AccessCore  # checks tokens and their policies
     resources: Resources

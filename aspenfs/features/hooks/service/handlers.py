@@ -24,7 +24,7 @@ from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import KEY_BYTES_MAX, TopicMessage
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
@@ -40,7 +40,7 @@ _SHOWN_CHARS_MAX: Final = 120
 
 
 class HookHandlers:
-    def __init__(self, resources: Resources, secrets: SecretsCore, topics: Topics) -> None:
+    def __init__(self, resources: Resources, secrets: AccessCore, topics: Topics) -> None:
         self._path, self._secrets, self._topics = resources.hooks_file, secrets, topics
         self._mountpoint = str(resources.status()["mountpoint"])
         self._threads, self._lookups = trio.CapacityLimiter(_THREADS_MAX), trio.CapacityLimiter(_THREADS_MAX)

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.core.rows import DECLARATION, TICKET
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
@@ -37,9 +37,9 @@ class HookService:
         from aspenfs.features.hooks.service.scheduler import HookScheduler
 
         if self._running is None:
-            secrets, topics = self.resources.part(SecretsTree), self.resources.part(TopicsTree)
+            secrets, topics = self.resources.part(AccessCore), self.resources.part(TopicsTree)
             self._running = HookScheduler(
-                self.resources, self.registry, HookHandlers(self.resources, secrets.core, topics.topics)
+                self.resources, self.registry, HookHandlers(self.resources, secrets, topics.topics)
             )
         return self._running
 

@@ -17,7 +17,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.kv import Secret
-from aspenfs.features.secrets.cli.secrets import ask
+from aspenfs.features.secrets.cli.requests import ask
 from aspenfs.features.secrets.core.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.features.secrets.core.age.x25519 import X25519Identity
 from aspenfs.features.secrets.core.seal.keyring import KEY_BYTES

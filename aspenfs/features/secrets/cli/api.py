@@ -12,7 +12,7 @@ import click
 
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
-from aspenfs.features.secrets.cli.secrets import ask
+from aspenfs.features.secrets.cli.requests import ask
 from aspenfs.host import strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 

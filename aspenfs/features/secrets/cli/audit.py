@@ -23,7 +23,7 @@ from aspenfs.console.output import (
     print_bytes,
     print_json,
 )
-from aspenfs.features.secrets.cli.secrets import ask
+from aspenfs.features.secrets.cli.requests import ask
 from aspenfs.features.secrets.core.audit.chain import ChainFinding, ChainLink, ChainVerifier
 from aspenfs.features.secrets.service.audit.trail import DIRECTORY, files
 

@@ -7,7 +7,7 @@ import click
 
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
-from aspenfs.features.secrets.cli.secrets import ask
+from aspenfs.features.secrets.cli.requests import ask
 
 
 @click.group(

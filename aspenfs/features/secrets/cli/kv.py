@@ -12,7 +12,7 @@ from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.secrets.cli.api import field_option, raw_option, read_fields, show
 from aspenfs.features.secrets.cli.completion import SecretPath
-from aspenfs.features.secrets.cli.secrets import ask
+from aspenfs.features.secrets.cli.requests import ask
 
 
 class Secret(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.seal.state import KEYRING
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END, derivation_of, split_row_key
 
@@ -16,7 +16,7 @@ ROWS_PER_STEP: Final = 200
 REPORTED_ROWS_MAX: Final = 100  # rows that are reported one by one
 
 
-async def check_rows(core: SecretsCore, report: Callable[[str, str], Awaitable[None]]) -> int:
+async def check_rows(core: AccessCore, report: Callable[[str, str], Awaitable[None]]) -> int:
     """Calls `report(where, text)` for rows that cannot be decrypted, and returns the number of rows checked.
 
     Raises Sealed if the node is sealed.

@@ -14,7 +14,7 @@ from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 
 if TYPE_CHECKING:
-    from aspenfs.features.secrets.core.router import SecretsCore
+    from aspenfs.features.secrets.core.router import AccessCore
 
 TURN: Final = b"s/c/upkeep"
 PERIOD_S: Final = 60
@@ -22,7 +22,7 @@ ROWS_PER_STEP: Final = 200
 
 
 class SecretsMaintenance:
-    def __init__(self, core: "SecretsCore") -> None:
+    def __init__(self, core: "AccessCore") -> None:
         self._core = core
 
     async def take_turn(self) -> bool:

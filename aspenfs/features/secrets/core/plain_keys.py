@@ -12,6 +12,7 @@ from aspenfs import errors, limits
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
 from aspenfs.features.secrets.core.listing import names_below, raw_names
+from aspenfs.features.secrets.core.mounts import EngineMount
 from aspenfs.features.secrets.core.request import (
     DONE,
     JSON,
@@ -23,6 +24,8 @@ from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTa
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Record, delete, put
+
+MOUNT: Final = EngineMount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 
 _WRITE: Final = Fields("value encoding")
 ROUTES: Final = RouteTable(

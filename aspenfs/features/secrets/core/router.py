@@ -1,12 +1,12 @@
 """Routes requests from all interfaces: authenticates the caller, checks policies, calls the engine, audits.
 
-    files, CLI, HTTP ──► SecretsCore.request ──► identity ──► policy ──► engine ──► audit ──► response
+    files, CLI, HTTP ──► AccessCore.request ──► identity ──► policy ──► engine ──► audit ──► response
 
 The engines are created in `unsealed.py`. The routes of sys/ and auth/ are listed in `routes.py` and handled
 in `system/` and `auth/`. The keys are managed in `seal/`.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -19,6 +19,7 @@ from aspenfs.features.secrets.core.auth.method import Fetch, no_fetch
 from aspenfs.features.secrets.core.auth.methods import METHODS
 from aspenfs.features.secrets.core.auth.policy import Acl
 from aspenfs.features.secrets.core.auth.tokens import check_enabled
+from aspenfs.features.secrets.core.engine_types import EngineType
 from aspenfs.features.secrets.core.executor import Executor, run_inline
 from aspenfs.features.secrets.core.identity.people import Accounts, People, no_accounts
 from aspenfs.features.secrets.core.request import (
@@ -57,12 +58,14 @@ class CallerCredentials(NamedTuple):
     certificates: tuple[bytes, ...] = ()  # the chain that it has shown in TLS, as DER with its own first
 
 
-class SecretsCore:
-    """The entry point of the secrets engine on one node.
+class AccessCore:
+    """The entry point of access control on one node, and through it of the secrets engines.
 
     `host` returns the node's name, for user rules that apply to some hosts only. `owner` is the uid that runs
     the daemon; it is treated as root. `inherited` is a table that the daemon's successor gets.
     """
+
+    engine_types: Mapping[str, EngineType] = {}
 
     def __init__(
         self,
@@ -90,6 +93,11 @@ class SecretsCore:
         self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
         self._opened: tuple[bytes, UnsealedCore] | None = None
 
+    def register(self, engine_types: Mapping[str, EngineType]) -> None:
+        """Adds types of engines that can be mounted. Call it before the node is unsealed."""
+        assert self._opened is None
+        self.engine_types = {**self.engine_types, **engine_types}
+
     def opened(self) -> UnsealedCore:
         """Returns the engines and stores that need the keys. Raises Sealed if the node is sealed."""
         if not self.seal.keys.term:  # init needs them before the node counts as open
@@ -107,6 +115,7 @@ class SecretsCore:
                 self._fetch,
                 self._login_work,
                 self._accounts,
+                self.engine_types,
             )
             self._opened = realm, opened
         return self._opened[1]
@@ -397,7 +406,7 @@ class Authorizer:
         self.identity, self._acl, self.record, self._send = identity, acl, entry, send
 
     async def request(self, operation: SecretsOperation, path: str, data: JSON = NO_DATA) -> SecretsResponse:
-        """Sends a request through `SecretsCore.request` as this caller, so its current policies apply."""
+        """Sends a request through `AccessCore.request` as this caller, so its current policies apply."""
         return await self._send(operation, path, data)
 
     def through(

@@ -1,6 +1,6 @@
 """Resolves a request's path to its engine and to the authorization that it needs.
 
-For sys/ and auth/ the table in `routes.py` decides. Of the other engines, only PKI and SSH have paths that
+For sys/ and auth/ the table in `routes.py` decides. Only engines with `SpecialPaths` have other paths that
 need no token, or need `sudo`. An unknown path fails only in `handle`, after the policy check, so that an
 unauthorized caller does not learn whether anything is mounted there.
 """
@@ -10,8 +10,8 @@ from dataclasses import replace
 from aspenfs import errors
 from aspenfs.features.secrets.core import routes
 from aspenfs.features.secrets.core.auth.policy import Acl
+from aspenfs.features.secrets.core.engine_types import SpecialPaths
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
-from aspenfs.features.secrets.core.pki import PkiEngine
 from aspenfs.features.secrets.core.request import (
     JSON,
     CallerIdentity,
@@ -20,7 +20,6 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import Handler, no_route
-from aspenfs.features.secrets.core.ssh.engine import SshEngine
 
 
 class RequestTarget:
@@ -46,11 +45,9 @@ class RequestTarget:
             route = self._match.route
             self.is_open, self.is_login, self._needs_sudo = route.is_open, route.is_login, route.sudo
             self.is_preflight = route in routes.PREFLIGHT
-        elif isinstance(self._engine, PkiEngine):
+        elif isinstance(self._engine, SpecialPaths):
             self.is_open = self._engine.is_open(self._below, operation)
             self._needs_sudo = self._engine.needs_sudo(self._below)
-        elif isinstance(self._engine, SshEngine):
-            self.is_open = self._engine.is_open(self._below, operation)
 
     def check(self, acl: Acl, operation: SecretsOperation, data: JSON, wrap_ttl_s: int) -> None:
         """Raises AccessDenied unless the policies allow the request."""

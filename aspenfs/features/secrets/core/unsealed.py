@@ -21,16 +21,14 @@ from aspenfs.features.secrets.core.auth.token_rows import ROOT_PATH, Token
 from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.auth.users import UnixUsers
 from aspenfs.features.secrets.core.auth.wrapping import Wrapping
+from aspenfs.features.secrets.core.engine_types import EngineContext, EngineType
 from aspenfs.features.secrets.core.executor import Executor, run_inline
 from aspenfs.features.secrets.core.identity.engine import IdentityEngine
 from aspenfs.features.secrets.core.identity.index import IDENTITY, IdentityIndex
 from aspenfs.features.secrets.core.identity.people import Accounts, People, no_accounts
 from aspenfs.features.secrets.core.identity.personal import PersonalData
 from aspenfs.features.secrets.core.identity.rows import IdentityRows
-from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable, Tuning
-from aspenfs.features.secrets.core.pki import PkiEngine
-from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.core.request import (
     JSON,
     CallerIdentity,
@@ -39,22 +37,17 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
 )
 from aspenfs.features.secrets.core.seal.state import Seal
-from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.storage import SealedStorage
-from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.kv.levels import POLICY_SYNTAX
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
 
 DROPPED_ROWS: Final = limits.TXN_OPS_MAX  # by one commit
-# What `init` mounts: paths with their types.
-FIRST_MOUNTS: Final = {"secret": "kv", "transit": "transit", "pki": "pki"}
 SYSTEM: Final = EngineMount("sys", "system", "0000000000000000", "this system itself")
 TOKENS: Final = EngineMount("auth/token", "token", "0000000000000001", "token based credentials")
 USERS: Final = EngineMount("auth/unix", "unix", "0000000000000002", "users of the cluster's hosts")
 WRAPPING: Final = EngineMount("sys/wrapping", "wrapping", "0000000000000003")
 LEASES: Final = EngineMount("sys/leases", "leases", "0000000000000004")
-KEYS: Final = EngineMount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 
 
 class _MountStorage(SealedStorage):
@@ -93,8 +86,9 @@ class UnsealedCore:
         fetch: Fetch = no_fetch,
         login_work: Executor = run_inline,
         accounts: Accounts = no_accounts,
+        engine_types: Mapping[str, EngineType] | None = None,
     ) -> None:
-        self._login_work = login_work
+        self._login_work, self.engine_types = login_work, engine_types or {}
         self._store, self._seal, self._realm = store, seal, realm
         self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
         system = self.storage_of(SYSTEM)
@@ -118,8 +112,9 @@ class UnsealedCore:
         self.personal_tokens = PersonalTokens(self.tokens, self.tuning)
         self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
         self.leases = SecretLeases(self.storage_of(LEASES), clock, entropy, self)
+        built_in = [one.built_in for one in self.engine_types.values() if one.built_in]
         self.mounts = MountTable(
-            system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, KEYS, IDENTITY]
+            system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, *built_in, IDENTITY]
         )
         self._fixed: Mapping[str, SecretsEngine] = {
             SYSTEM.storage: system_engine,
@@ -127,7 +122,6 @@ class UnsealedCore:
             USERS.storage: self.users,
             WRAPPING.storage: self.wrapping,
             LEASES.storage: self.leases,
-            KEYS.storage: PlainKeys(store),
             IDENTITY.storage: IdentityEngine(store, identities, self.mounts),
         }
         self.logins = Logins(self.mounts, self.tokens, clock, self.people, store)
@@ -143,8 +137,6 @@ class UnsealedCore:
             return self._fixed[mount.storage]
         tuned = partial(self._tuning_of, mount.storage)
         storage = _MountStorage(self._store, self._seal, self._entropy, self._realm, mount, self.mounts)
-        if mount.type == "pki":
-            return PkiEngine(storage, self._clock, self._entropy, self._work, tuned)
         if mount.type in METHODS:
             current = partial(self._current, mount)
             return METHODS[mount.type].make(
@@ -160,12 +152,8 @@ class UnsealedCore:
                     self._store.require_level,
                 )
             )
-        if mount.type == "transit":
-            return TransitEngine(storage, self._clock, self._entropy, self._work)
-        if mount.type == "ssh":
-            return SshEngine(storage, self._clock, self._entropy, self._work, tuned)
-        assert mount.type == "kv"
-        return mount_options.engine(mount, storage, self._clock, lambda: tuned().default_s)
+        context = EngineContext(mount, storage, self._store, self._clock, self._entropy, self._work, tuned)
+        return self.engine_types[mount.type].make(context)
 
     def _tuning_of(self, storage: str) -> Tuning:
         """Returns the current limits of the mount with this storage id, or the defaults if it is gone."""
@@ -197,7 +185,8 @@ class UnsealedCore:
         return await self.root_token()
 
     async def add_first_mounts(self) -> None:
-        await self.mounts.add(*(EngineMount(path, kind, "") for path, kind in FIRST_MOUNTS.items()))
+        first = [EngineMount(one.first_path, kind, "") for kind, one in self.engine_types.items()]
+        await self.mounts.add(*(mount for mount in first if mount.path))
 
     async def root_token(self, secret: str = "") -> str:
         """Creates a root token and returns it. Its value is `secret`, or random if that is empty."""

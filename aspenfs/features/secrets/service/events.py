@@ -12,14 +12,14 @@ from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.features.secrets.core.kv.rows import METADATA, VALUES
 from aspenfs.features.secrets.core.mounts import STORAGE_BYTES, EngineMount
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.storage import ENTRIES
 from aspenfs.kv.journal import Change, JournalEntry
 
 _PATH_AT: Final = len(ENTRIES) + STORAGE_BYTES
 
 
-def decoder(core: SecretsCore) -> EventDecoder:
+def decoder(core: AccessCore) -> EventDecoder:
     async def decode(entry: JournalEntry) -> list[StreamEvent]:
         events = []
         for change in entry.changes:
@@ -38,7 +38,7 @@ def decoder(core: SecretsCore) -> EventDecoder:
     return EventDecoder((ENTRIES,), ("secrets.",), ("secrets/",), decode)
 
 
-async def _mount_path(core: SecretsCore, storage: str) -> str | None:
+async def _mount_path(core: AccessCore, storage: str) -> str | None:
     try:
         table = await core.opened().mounts.table()
     except errors.Sealed:

@@ -7,11 +7,11 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
 from aspenfs.features.secrets.service.audit.trail import AuditTrail
 
 
-def secrets_commands(core: SecretsCore) -> Mapping[str, Command]:
+def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
     async def request(call: Call) -> Mapping[str, Any]:
         """Executes the request given by `operation`, `path`, `data` and `wrap_ttl_s`.
 

@@ -1,6 +1,6 @@
 """KV secrets as files: reading returns the newest version, and writing creates a new one.
 
-Values are read, written and deleted through `SecretsCore`, which authorizes and audits them like any client's
+Values are read, written and deleted through `AccessCore`, which authorizes and audits them like any client's
 requests. Names and attributes come directly from the engine's rows, filtered by the policies.
 """
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.secrets.tree.engine_view import EngineView, NamePager, ViewStat, directory, fixed_names
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
@@ -23,7 +23,7 @@ _SHARE_BYTES_MAX: Final = 4096
 class SystemView(EngineView):
     """Shows secrets/sys/. It is the only view that works while the node is sealed."""
 
-    def __init__(self, core: SecretsCore) -> None:
+    def __init__(self, core: AccessCore) -> None:
         self._core = core
 
     def _status(self) -> bytes:
@@ -58,7 +58,7 @@ class UnsealFile(OpenFile):
 
     direct_io = True
 
-    def __init__(self, core: SecretsCore, caller: CallerCredentials) -> None:
+    def __init__(self, core: AccessCore, caller: CallerCredentials) -> None:
         self._core, self._caller = core, caller
 
     async def write(

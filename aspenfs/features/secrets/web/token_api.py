@@ -16,7 +16,7 @@ from starlette.exceptions import HTTPException
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import JSON, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.secrets.web import envelope, vault
 from aspenfs.limits import HTTP_LINGER_S, HTTP_SEND_BYTES
 from aspenfs.web.json_body import BodyReader, parse
@@ -71,7 +71,7 @@ class Permit:
 class ApiExchange:
     """One request and its response. `fields` are those of a POST's body, or of a GET's query."""
 
-    def __init__(self, secrets: SecretsCore, scope: Scope, receive: Receive, send: Send) -> None:
+    def __init__(self, secrets: AccessCore, scope: Scope, receive: Receive, send: Send) -> None:
         self._secrets, self._scope, self._receive, self._send = secrets, scope, receive, send
         self.path: str = scope["path"].removeprefix(PREFIX + "/")
         self.headers = Headers(scope=scope)
@@ -98,7 +98,7 @@ class ApiExchange:
     async def permit(
         self, operation: SecretsOperation, path: str, allows: Callable[[Authorizer], bool]
     ) -> Permit:
-        """Checks and audits the caller, as `SecretsCore.permit` does."""
+        """Checks and audits the caller, as `AccessCore.permit` does."""
         asked = self.credentials, operation, path, allows
         return Permit(
             await self._secrets.permit(*asked), lambda: self._secrets.permit(*asked, is_repeated=True)
@@ -196,7 +196,7 @@ class TokenApi:
     """An ASGI application for one method. `answer` must get a `Permit` before it does anything."""
 
     def __init__(
-        self, secrets: SecretsCore, method: str, answer: Callable[[ApiExchange], Awaitable[None]]
+        self, secrets: AccessCore, method: str, answer: Callable[[ApiExchange], Awaitable[None]]
     ) -> None:
         self._secrets, self._method, self._answer, self._bodies = secrets, method, answer, BodyReader()
 

@@ -49,7 +49,7 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
 class VaultBackend(Protocol):
-    """The part of `SecretsCore` that the HTTP API uses."""
+    """The part of `AccessCore` that the HTTP API uses."""
 
     async def request(
         self,

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.jwt.method import JwtMethod
 from aspenfs.features.secrets.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
 from aspenfs.features.site.web.visit import Visit
 
 CALLBACK: Final = "sign-in/oidc/"  # and the name of the mount
@@ -29,7 +29,7 @@ class OfferedLogins(NamedTuple):
 
 
 class PageLogins:
-    def __init__(self, secrets: SecretsCore) -> None:
+    def __init__(self, secrets: AccessCore) -> None:
         self._secrets = secrets
 
     async def offered(self) -> OfferedLogins:

@@ -22,7 +22,7 @@ from starlette.types import Receive, Scope, Send
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.jwt.oidc import STATE_S
 from aspenfs.features.secrets.core.auth.tokens import DISABLED
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
 from aspenfs.features.site.web.logins import CALLBACK, PageLogins
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies
@@ -80,7 +80,7 @@ class SiteSection(NamedTuple):
 class Site:
     """The ASGI application that serves the pages of all sections."""
 
-    def __init__(self, secrets: SecretsCore, status: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, secrets: AccessCore, status: Callable[[], Mapping[str, Any]]) -> None:
         self._secrets, self._status = secrets, status
         self._sessions = SessionCookies(secrets.seal, secrets.clock, secrets.entropy)
         self._bodies, self._logins = BodyReader(), PageLogins(secrets)

@@ -18,7 +18,7 @@ from aspenfs.events.core.stream import EventPage, EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.events.service.watch_source import EventSource
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, Authorizer
 from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
 
 HEARTBEAT_S: Final = 15.0  # proxies close a connection after 30 or 60 s of silence
@@ -28,7 +28,7 @@ _PATTERN_CHARS_MAX: Final = 64  # of a type; fnmatch compiles each pattern and k
 _READ: Final = SecretsOperation.READ
 
 
-def route(stream: EventStream, secrets: SecretsCore) -> BaseRoute:
+def route(stream: EventStream, secrets: AccessCore) -> BaseRoute:
     return Route(PREFIX + "/events", TokenApi(secrets, "GET", partial(_answer, stream, IdleWatchers(stream))))
 
 

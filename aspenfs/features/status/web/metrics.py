@@ -5,12 +5,12 @@ from collections.abc import Callable
 from starlette.routing import BaseRoute, Route
 
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, TokenApi
 from aspenfs.web.metrics_endpoint import CONTENT_TYPE
 
 
-def route(text: Callable[[], str], secrets: SecretsCore) -> BaseRoute:
+def route(text: Callable[[], str], secrets: AccessCore) -> BaseRoute:
     async def answer(exchange: ApiExchange) -> None:
         needed = SecretsOperation.READ, "sys/metrics"
         await exchange.permit(*needed, lambda caller: caller.may(*needed))

@@ -14,7 +14,7 @@ from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
 from aspenfs.features.topics.core import model
 from aspenfs.features.topics.core.api import Topics
@@ -37,7 +37,7 @@ _MESSAGE_FIELDS: Final = ("payload", "payload_encoding", "key", "key_encoding", 
 _PIECE_BYTES: Final = 48 * KIB  # of a large payload, encoded at a time; base64 needs a multiple of 3
 
 
-def route(topics: Topics, secrets: SecretsCore) -> BaseRoute:
+def route(topics: Topics, secrets: AccessCore) -> BaseRoute:
     return Route(PREFIX + "/topics/{path:path}", TokenApi(secrets, "POST", partial(_answer, topics)))
 
 

@@ -11,7 +11,7 @@ from starlette.exceptions import HTTPException
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import Visit, WebPage
 from aspenfs.features.topics.core.catalog import TopicCatalog
@@ -20,7 +20,7 @@ from aspenfs.features.topics.core.model import dead_topic
 ROWS: Final = 50
 
 
-def add_to(site: Site, catalog: TopicCatalog, secrets: SecretsCore) -> None:
+def add_to(site: Site, catalog: TopicCatalog, secrets: AccessCore) -> None:
     site.add(
         SiteSection(
             "topics", "Topics", "aspenfs.features.topics.web", partial(_answer, site, catalog, secrets)
@@ -28,7 +28,7 @@ def add_to(site: Site, catalog: TopicCatalog, secrets: SecretsCore) -> None:
     )
 
 
-async def _answer(site: Site, catalog: TopicCatalog, secrets: SecretsCore, visit: Visit) -> WebPage:
+async def _answer(site: Site, catalog: TopicCatalog, secrets: AccessCore, visit: Visit) -> WebPage:
     await site.identify(visit)
     if not visit.token:
         raise errors.AccessDenied("this needs a token")

@@ -4,8 +4,9 @@ from typing import Any
 
 import trio
 
+from aspenfs.features.secrets.core.engines import SecretsCore
 from aspenfs.features.secrets.core.request import SecretsOperation, SecretsResponse
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
 from aspenfs.features.secrets.core.system.status import ALONE, NodeDescription
 from aspenfs.host.system import SystemEntropy

@@ -100,7 +100,7 @@ class Wrapping:
         the caller's own.
         """
         if request.path == "wrap":
-            return SecretsResponse(data=request.data)  # `SecretsCore` wraps it
+            return SecretsResponse(data=request.data)  # `AccessCore` wraps it
         if request.path not in _OPEN:
             raise errors.NotFound(f"no handler for this path: sys/wrapping/{request.path}")
         if (

@@ -4,10 +4,11 @@ A mount of type `kv` is version 1 if its option `version` is "1", and version 2 
 serve a mount of version 1 as version 2, past the deny rules of its policies, so it needs a feature level.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.engine_types import Options
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.core.mounts import EngineMount
@@ -17,8 +18,7 @@ from aspenfs.kv.levels import KV_VERSION_1
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock
 
-Options = Mapping[str, str]
-_ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
+ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
 
 
 def is_unversioned(mount: EngineMount) -> bool:
@@ -39,14 +39,12 @@ def engine(
 
 
 async def settle(store: Store, kind: str, options: Options) -> tuple[str, Options]:
-    """Returns the type and the options to store for a new mount; types other than KV pass unchanged.
+    """Returns the type and the options to store for a new mount.
 
     Raises InvalidArgument for invalid options, and UpgradeNeeded if a member does not support version 1.
     """
-    if kind != "kv" and kind not in _ALIASES:
-        return kind, options
-    version = _version(options, _ALIASES.get(kind, "2"))
-    if version != _ALIASES.get(kind, version):
+    version = _version(options, ALIASES.get(kind, "2"))
+    if version != ALIASES.get(kind, version):
         raise errors.InvalidArgument(f"options.version: {version} contradicts the type {kind}")
     if version == "1":
         await store.require_level(KV_VERSION_1)
@@ -57,10 +55,6 @@ def tuned(mount: EngineMount, options: Options) -> Options:
     """Returns a mount's options after a tune request. Raises InvalidArgument for a downgrade or an
     unsupported option.
     """
-    if mount.type != "kv":
-        if options.items() - mount.options.items():
-            raise errors.InvalidArgument(f"options: a mount of type {mount.type} has none to be changed")
-        return mount.options
     former = mount.options.get("version", "2")
     version = _version(options, former)
     if version < former:

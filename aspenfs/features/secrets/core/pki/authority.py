@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import AuthorityInformationAccessOID as Access
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.pki import constraints
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, load_trusted
+from aspenfs.features.secrets.core.pki.pem import has_signed
 from aspenfs.features.secrets.core.pki.state import Issuer, IssuerUrls, PkiKey, PkiState
 
 DEFAULT: Final = "default"
@@ -178,16 +178,6 @@ def _expand_url(template: str, known: Mapping[str, str]) -> str:
                 return ""
             template = template.replace(place, value)
     return template
-
-
-def has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
-    if certificate.issuer != issuer.subject:
-        return False
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except (InvalidSignature, ValueError, TypeError):
-        return False
-    return True
 
 
 def key_identifier(certificate: x509.Certificate) -> bytes:

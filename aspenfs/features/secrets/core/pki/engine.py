@@ -7,7 +7,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from cryptography import x509
+
 from aspenfs import errors
+from aspenfs.features.secrets.core.engine_types import SpecialPaths
 from aspenfs.features.secrets.core.executor import Executor, run_inline
 from aspenfs.features.secrets.core.mounts import Tuning
 from aspenfs.features.secrets.core.pki import (
@@ -191,7 +194,7 @@ ROUTES: Final = RouteTable(
 )
 
 
-class PkiEngine:
+class PkiEngine(SpecialPaths):
     """The PKI engine of one mount. `work` runs RSA operations off the event loop; `tuned` returns the mount's
     TTLs.
     """
@@ -238,6 +241,13 @@ class PkiEngine:
     def needs_sudo(self, path: str) -> bool:
         found = ROUTES.find(path, SecretsOperation.UPDATE)
         return found is not None and found.route.sudo
+
+    async def has_revoked(self, certificate: x509.Certificate) -> bool:
+        return await revocation.is_revoked(self.mount, certificate)
+
+    async def issuer_certificates(self) -> list[x509.Certificate]:
+        authority = await self.mount.authority()
+        return [authority.certificate(issuer) for issuer in authority.state.issuers.values()]
 
     async def tidy(self, now_ns: int) -> None:
         await tidy.run_if_due(self.mount)

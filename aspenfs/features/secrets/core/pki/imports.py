@@ -82,7 +82,7 @@ async def _split_bundle(mount: PkiMount, text: str) -> tuple[list[x509.Certifica
         if label in _CERTIFICATES or (not label and _is_certificate(der)):
             certificates.append(pem.certificate_of(der, name))
         elif label not in _IGNORED_LABELS:
-            private.append(await mount.work(partial(pem.private_key, der, name)))
+            private.append(await mount.work(partial(keys.private_key, der, name)))
     return certificates, private
 
 

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.pki.pem import UNREADABLE
 
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
 Hash = hashes.SHA256 | hashes.SHA384 | hashes.SHA512
@@ -151,3 +152,13 @@ def sign(key: PrivateKey, message: bytes) -> bytes:
     if isinstance(key, ec.EllipticCurvePrivateKey):
         return key.sign(message, ec.ECDSA(algorithm, deterministic_signing=True))
     return key.sign(message, padding.PKCS1v15(), algorithm)
+
+
+def private_key(der: bytes, field: str) -> PrivateKey:
+    """Parses and validates a DER private key, which takes up to 5 s for RSA. Raises InvalidArgument."""
+    try:
+        return load_and_validate(der)
+    except TypeError:
+        raise errors.InvalidArgument(f"{field}: the private key is encrypted; decrypt it first") from None
+    except UNREADABLE:
+        raise errors.InvalidArgument(f"{field}: the private key could not be parsed") from None

@@ -1,4 +1,4 @@
-"""Parses certificates, CSRs and private keys from user input, and writes PEM as Vault's clients expect it.
+"""Parses certificates and CSRs from user input, and writes PEM as Vault's clients expect it.
 
 What comes in may be PEM with text around it, several blocks, any line ends, a byte order mark, `\\n` written
 out, or DER in base64. What cannot be read raises InvalidArgument with the field's name and the cause.
@@ -10,10 +10,9 @@ import re
 from typing import Final, NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.pki import keys
 
 TEXT_CHARS_MAX: Final = 1 << 20
 BLOCKS_MAX: Final = 100
@@ -22,7 +21,7 @@ _DASHES: Final = "-----"
 _BLANK: Final = re.compile(r"\\[nr]|\s+")
 _CERTIFICATES: Final = frozenset(("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", ""))
 _REQUESTS: Final = frozenset(("CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST", ""))
-_UNREADABLE: Final = (
+UNREADABLE: Final = (
     ValueError,
     TypeError,
     UnsupportedAlgorithm,
@@ -93,7 +92,7 @@ def certificate_of(der: bytes, field: str) -> x509.Certificate:
         certificate = x509.load_der_x509_certificate(der)
         _touch(certificate.subject, certificate.issuer, certificate.extensions, certificate.public_key())
         _touch(certificate.not_valid_after_utc, certificate.serial_number)
-    except _UNREADABLE as error:
+    except UNREADABLE as error:
         raise errors.InvalidArgument(f"{field}: certificate could not be parsed: {error}") from None
     return certificate
 
@@ -118,21 +117,11 @@ def request(text: str, field: str = "csr") -> x509.CertificateSigningRequest:
         csr = x509.load_der_x509_csr(found[0])
         _touch(csr.subject, csr.extensions, csr.public_key())
         signed = csr.is_signature_valid
-    except _UNREADABLE as error:
+    except UNREADABLE as error:
         raise errors.InvalidArgument(f"certificate request could not be parsed: {error}") from None
     if not signed:
         raise errors.InvalidArgument("request signature invalid")
     return csr
-
-
-def private_key(der: bytes, field: str) -> keys.PrivateKey:
-    """Parses and validates a DER private key, which takes up to 5 s for RSA. Raises InvalidArgument."""
-    try:
-        return keys.load_and_validate(der)
-    except TypeError:
-        raise errors.InvalidArgument(f"{field}: the private key is encrypted; decrypt it first") from None
-    except _UNREADABLE:
-        raise errors.InvalidArgument(f"{field}: the private key could not be parsed") from None
 
 
 def _touch(*_: object) -> None:
@@ -148,3 +137,13 @@ def pem(label: str, der: bytes) -> str:
 
 def certificate_pem(der: bytes) -> str:
     return pem("CERTIFICATE", der)
+
+
+def has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    if certificate.issuer != issuer.subject:
+        return False
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (InvalidSignature, ValueError, TypeError):
+        return False
+    return True

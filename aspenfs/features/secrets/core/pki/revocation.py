@@ -22,13 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.pki import issuers, keys, pem, state
-from aspenfs.features.secrets.core.pki.authority import (
-    PkiAuthority,
-    expiry_s,
-    has_signed,
-    key_identifier,
-    signer_id,
-)
+from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.issuers import revocation_times
 from aspenfs.features.secrets.core.pki.mount import (
     PkiMount,
@@ -38,6 +32,7 @@ from aspenfs.features.secrets.core.pki.mount import (
     serial_path,
     serial_text,
 )
+from aspenfs.features.secrets.core.pki.pem import has_signed
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiState
 from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
 
@@ -157,7 +152,7 @@ async def revoke_with_key(mount: PkiMount, request: SecretsRequest) -> SecretsRe
     data = request.data
     certificate, rows = await _certificate(mount, data)
     blocks = pem.blocks(fields.text(data, "private_key"), "private_key")
-    key = await mount.work(partial(pem.private_key, blocks[-1].der, "private_key"))
+    key = await mount.work(partial(keys.private_key, blocks[-1].der, "private_key"))
     if keys.public_der(key.public_key()) != keys.public_der(certificate.public_key()):
         raise errors.InvalidArgument("provided private key does not match certificate's public key")
     return await _revoke(mount, certificate, rows)

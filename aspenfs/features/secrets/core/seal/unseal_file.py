@@ -16,7 +16,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.request import ROOT, SecretsOperation, SecretsRequest
 
 if TYPE_CHECKING:
-    from aspenfs.features.secrets.core.router import SecretsCore
+    from aspenfs.features.secrets.core.router import AccessCore
 
 KEY: Final = "unseal_key"
 PARTS: Final = (KEY, "policies", "users", "secrets")
@@ -31,7 +31,7 @@ def check(content: Mapping[str, Any]) -> None:
             raise errors.InvalidArgument(f"{name}: is not a list of names with what they mean")
 
 
-async def open_by_file(core: "SecretsCore", path: str) -> None:
+async def open_by_file(core: "AccessCore", path: str) -> None:
     """Unseals this node with a file. If there are no secrets yet, initializes them from it; it must then be a
     SOPS file.
     """
@@ -41,7 +41,7 @@ async def open_by_file(core: "SecretsCore", path: str) -> None:
         await core.seal.unseal_by_file(path)
 
 
-async def populate(core: "SecretsCore", content: Mapping[str, Any]) -> None:
+async def populate(core: "AccessCore", content: Mapping[str, Any]) -> None:
     """Fills newly initialized secrets with the default mounts and the policies, users and secrets of
     `content`.
     """

@@ -14,6 +14,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.engine_types import SpecialPaths
 from aspenfs.features.secrets.core.executor import Executor
 from aspenfs.features.secrets.core.mounts import Tuning
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of, load_trusted, new_key, to_pkcs8
@@ -62,7 +63,7 @@ ROUTES: Final = RouteTable(
 )
 
 
-class SshEngine:
+class SshEngine(SpecialPaths):
     """The SSH engine of one mount. `work` runs operations with private keys off the event loop."""
 
     def __init__(

@@ -1,6 +1,6 @@
 """Dispatches the requests to sys/: init, unseal, seal, key rotation, policies and capabilities, as in Vault.
 
-The routes, verbs and fields are declared in `features/secrets/core/routes.py`. `SecretsCore` checks each
+The routes, verbs and fields are declared in `features/secrets/core/routes.py`. `AccessCore` checks each
 request against that table before it arrives here.
 """
 

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth import lockout
 from aspenfs.features.secrets.core.auth.methods import METHODS
-from aspenfs.features.secrets.core.kv import mount_options
+from aspenfs.features.secrets.core.engine_types import Options
 from aspenfs.features.secrets.core.mounts import EngineMount
 from aspenfs.features.secrets.core.request import (
     DONE,
@@ -22,11 +22,10 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.levels import FIRST, LOGINS, SSH_ENGINE
+from aspenfs.kv.levels import FIRST, LOGINS
 from aspenfs.kv.store import Store
 
 AUTH: Final = "auth/"
-_ENGINES: Final = ("kv", "pki", "ssh", "transit")
 _TTLS: Final = ("default_lease_ttl", "max_lease_ttl")
 
 
@@ -51,7 +50,7 @@ async def handle_mount(
     if path.startswith(AUTH) and not prefix:  # that would bypass the policies and the sudo of sys/auth
         raise errors.InvalidArgument(f"{path}/ is the place of an auth method: use sys/{path}")
     if request.operation is not SecretsOperation.DELETE:
-        await opened.mount(await _new_mount(store, path, request.data))
+        await opened.mount(await _new_mount(store, opened, path, request.data))
     elif name.endswith("/tune") and path not in await opened.mounts.table():
         raise errors.NotSupported("unsupported operation: this path has read, update")
     elif (removed := await opened.mounts.remove(path)) is not None:
@@ -71,7 +70,7 @@ async def handle_tune(
     if mount.type == "identity":  # for personal tokens; older releases cannot read a table that has it
         await store.require_level(LOGINS)
     config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
-    tuned = mount_options.tuned(mount, given) if (given := _options(data)) else None
+    tuned = _tuned_options(opened, mount, given) if (given := _options(data)) else None
     description = fields.text(data, "description") if data.get("description") is not None else None
     await opened.mounts.tune(path, config, description, tuned)
     return DONE
@@ -84,21 +83,31 @@ async def _existing(opened: UnsealedCore, path: str) -> EngineMount:
     return mount
 
 
-async def _new_mount(store: Store, path: str, data: JSON) -> EngineMount:
-    kind, options = await mount_options.settle(store, fields.text(data, "type"), _options(data))
-    possible = tuple(METHODS) if path.startswith(AUTH) else _ENGINES
+def _tuned_options(opened: UnsealedCore, mount: EngineMount, given: Options) -> Options:
+    if (engine := opened.engine_types.get(mount.type)) and engine.tune:
+        return engine.tune(mount, given)
+    if given.items() - mount.options.items():
+        raise errors.InvalidArgument(f"options: a mount of type {mount.type} has none to be changed")
+    return mount.options
+
+
+async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) -> EngineMount:
+    kind, options = fields.text(data, "type"), _options(data)
+    engines = {name: one for name, one in sorted(opened.engine_types.items()) if not one.built_in}
+    settle = next((one.settle for name, one in engines.items() if kind in (name, *one.aliases)), None)
+    if settle is not None:
+        kind, options = await settle(store, kind, options)
+    possible = METHODS if path.startswith(AUTH) else engines
     if kind not in possible:
         raise errors.InvalidArgument(
             f"plugin not found in the catalog: {kind[:40]}; possible at this path: {', '.join(possible)}"
         )
-    if kind == "ssh":
-        await store.require_level(SSH_ENGINE)
-    if options and kind != "kv":
+    if options and settle is None:
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
     given = _object(data, "config")
     config = {**_config(given), **await _lockout(store, kind, {}, given)}
-    if kind in METHODS and METHODS[kind].level > FIRST:
-        await store.require_level(METHODS[kind].level)
+    if possible[kind].level > FIRST:
+        await store.require_level(possible[kind].level)
     return EngineMount(path, kind, "", fields.text(data, "description", ""), options, config)
 
 

@@ -15,7 +15,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.audit.devices import Devices
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ _START: Final = b'{"record":'
 
 
 async def copy_records(
-    core: SecretsCore, batches: trio.MemoryReceiveChannel[bytes], problems: dict[str, ClusterProblem]
+    core: AccessCore, batches: trio.MemoryReceiveChannel[bytes], problems: dict[str, ClusterProblem]
 ) -> None:
     """Appends each batch to the file of each device. `problems` gets those whose last write has failed."""
     devices: Devices = {}

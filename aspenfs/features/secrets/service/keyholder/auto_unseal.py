@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.seal.unseal_file import open_by_file
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.store import Store
@@ -34,7 +34,7 @@ class AutoUnseal:
     problem.
     """
 
-    def __init__(self, core: SecretsCore, store: Store, path: str) -> None:
+    def __init__(self, core: AccessCore, store: Store, path: str) -> None:
         self._core, self._store, self._path = core, store, path
         self._settled = trio.Event()
         self._has_majority = False

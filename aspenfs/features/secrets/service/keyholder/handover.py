@@ -16,14 +16,14 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.features.resources import Succession
 from aspenfs.features.secrets.core.audit.records import OK, AuditRecord
 from aspenfs.features.secrets.core.auth import lockout
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.seal.state import Seal
 from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.features.secrets.service.keyholder.frames import Descriptor
 from aspenfs.host.problem import ClusterProblem
+from aspenfs.seams import Succession
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ _SEALED: Final = (
 )
 
 
-async def hand_over(core: SecretsCore, succession: Succession) -> None:
+async def hand_over(core: AccessCore, succession: Succession) -> None:
     """Leaves the root key to the successor if the secrets are open. They stay open in this daemon."""
     if core.seal.is_open:
         with trio.move_on_after(_MAJORITY_S), suppress(errors.AspenError):
@@ -46,7 +46,7 @@ async def hand_over(core: SecretsCore, succession: Succession) -> None:
             succession.leave(DESCRIPTOR, reading.fileno())
 
 
-async def take_over(core: SecretsCore, succession: Succession, unseal_file: str | None) -> None:
+async def take_over(core: AccessCore, succession: Succession, unseal_file: str | None) -> None:
     """Opens the secrets if the previous daemon had them open: by the key that it has left, or else by
     `unseal_file`. Then it admits requests. A failure is logged.
     """
@@ -68,7 +68,7 @@ async def take_over(core: SecretsCore, succession: Succession, unseal_file: str 
 
 
 @contextmanager
-def _attempt(core: SecretsCore, path: str) -> Iterator[None]:
+def _attempt(core: AccessCore, path: str) -> Iterator[None]:
     """Logs an error in place of raising it, and audits the outcome. A full trail does not cost the keys: it
     refuses every access to a secret anyway.
     """

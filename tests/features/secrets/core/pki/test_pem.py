@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.pki import der, pem
+from aspenfs.features.secrets.core.pki import der, keys, pem
 from tests.features.secrets.core.pki.place import csr
 
 CSR = csr("www.example.com")
@@ -97,7 +97,7 @@ def test_what_can_not_be_read_is_said(text: str, message: str) -> None:
 def test_an_encrypted_key_is_not_guessed_at() -> None:
     locked = KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
     with pytest.raises(errors.InvalidArgument, match="encrypted"):
-        pem.private_key(locked, "private_key")
+        keys.private_key(locked, "private_key")
 
 
 def test_a_bundle_has_a_limit() -> None:
@@ -114,9 +114,9 @@ def test_a_private_key_that_does_not_belong_to_its_public_part_is_refused() -> N
     for make in (lambda: rsa.generate_private_key(65537, 2048), lambda: ec.generate_private_key(KEY.curve)):
         own, other = make(), make()
         text = own.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
-        assert pem.private_key(text, "private_key").public_key() == own.public_key()
+        assert keys.private_key(text, "private_key").public_key() == own.public_key()
         with pytest.raises(errors.InvalidArgument, match="could not be parsed"):
-            pem.private_key(_with_public_part(text, own, other), "private_key")
+            keys.private_key(_with_public_part(text, own, other), "private_key")
 
 
 def _with_public_part(text: bytes, own: Any, other: Any) -> bytes:

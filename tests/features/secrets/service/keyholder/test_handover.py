@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.age.keys import identity, secret_text
 from aspenfs.features.secrets.core.age.x25519 import X25519Identity
 from aspenfs.features.secrets.core.audit.records import NoAudit
-from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.engines import SecretsCore
 from aspenfs.features.secrets.service.keyholder import handover
 from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.features.secrets.service.keyholder.frames import Descriptor

@@ -5,6 +5,7 @@ crl/NAME        the serial numbers of an uploaded CRL, in decimal with spaces be
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Protocol, cast
 
 from cryptography import x509
 
@@ -13,10 +14,16 @@ from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.auth import names
 from aspenfs.features.secrets.core.auth.cert.chains import CERTIFICATES_MAX, Chain
 from aspenfs.features.secrets.core.auth.method import MethodContext
-from aspenfs.features.secrets.core.pki import PkiEngine, pem, revocation
-from aspenfs.features.secrets.core.pki.authority import has_signed
-from aspenfs.features.secrets.core.pki.mount import PkiMount
+from aspenfs.features.secrets.core.pki import pem
+from aspenfs.features.secrets.core.pki.pem import has_signed
 from aspenfs.features.secrets.core.request import DONE, SecretsOperation, SecretsRequest, SecretsResponse
+
+
+class Authority(Protocol):
+    """What the engine of a mount of type `pki` offers to this method."""
+
+    async def has_revoked(self, certificate: x509.Certificate) -> bool: ...
+    async def issuer_certificates(self) -> list[x509.Certificate]: ...
 
 
 class Revocations:
@@ -34,7 +41,7 @@ class Revocations:
                 return True
         mounts = self._context.mounts
         engines = [mounts.engine(one) for one in (await mounts.table()).values() if one.type == "pki"]
-        pkis = [engine.mount for engine in engines if isinstance(engine, PkiEngine)]
+        pkis = cast(list[Authority], engines)
         for certificate in path[:-1]:
             if await _is_revoked(pkis, certificate):
                 return True
@@ -70,14 +77,14 @@ def _serials(text: str) -> bytes:
         raise errors.InvalidArgument("crl: is not a CRL in PEM") from None
 
 
-async def _is_revoked(pkis: Sequence[PkiMount], certificate: x509.Certificate) -> bool:
+async def _is_revoked(pkis: Sequence[Authority], certificate: x509.Certificate) -> bool:
     for pki in pkis:
-        if await revocation.is_revoked(pki, certificate):
+        if await pki.has_revoked(certificate):
             return True
     return False
 
 
-async def _is_revoked_upward(pkis: Sequence[PkiMount], path: Chain) -> bool:
+async def _is_revoked_upward(pkis: Sequence[Authority], path: Chain) -> bool:
     """Returns whether the last of `path` is revoked, or each certificate that the mounts have of its signer.
 
     A role may trust a certificate whose own issuer is in no chain that a client shows.
@@ -87,7 +94,6 @@ async def _is_revoked_upward(pkis: Sequence[PkiMount], path: Chain) -> bool:
         return True
     if len(path) > CERTIFICATES_MAX or has_signed(last, last):
         return False
-    authorities = [await pki.authority() for pki in pkis]
-    known = {one.certificate(issuer) for one in authorities for issuer in one.state.issuers.values()}
+    known = {one for pki in pkis for one in await pki.issuer_certificates()}
     signers = [one for one in known if one not in path and has_signed(one, last)]
     return bool(signers) and all([await _is_revoked_upward(pkis, [*path, one]) for one in signers])

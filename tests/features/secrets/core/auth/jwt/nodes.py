@@ -6,7 +6,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.audit.records import NoAudit
-from aspenfs.features.secrets.core.router import CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.engines import SecretsCore
+from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.service.fetch import HttpFetch
 from tests.features.secrets.core.cores import KeysHere, Secrets
 from tests.features.secrets.issuer import GITHUB, Issuer

@@ -1,0 +1,215 @@
+"""Connects `aspenfs/access/` to the daemon and the `aspen` command, by a record like that of a feature.
+
+A feature that requires "access" gets it by `resources.part(AccessCore)`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aspenfs import errors
+from aspenfs.features.record import Feature, Monitor, Startup
+
+if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
+    from aspenfs.control.command import Call, Command
+    from aspenfs.features.resources import Resources
+    from aspenfs.features.secrets.core.router import AccessCore
+    from aspenfs.features.secrets.service.audit.trail import AuditTrail
+    from aspenfs.host.problem import ClusterProblem
+
+LOOK_S: Final = 10  # between two looks whether anything is due
+_LOGIN: Final = "aspenfs.features.secrets.cli.login"
+
+
+def _make(resources: Resources) -> AccessCore:
+    import trio
+
+    from aspenfs.cluster.consensus.majority_probe import MajorityProbe
+    from aspenfs.features.secrets.core.audit.records import TrailHeads
+    from aspenfs.features.secrets.core.router import AccessCore
+    from aspenfs.features.secrets.core.seal.cluster_unseal import ClusterUnseal
+    from aspenfs.features.secrets.core.seal.state import Seal
+    from aspenfs.features.secrets.core.system.status import NodeDescription
+    from aspenfs.features.secrets.service.audit.trail import DIRECTORY, AuditTrail
+    from aspenfs.features.secrets.service.fetch import HttpFetch
+    from aspenfs.features.secrets.service.keyholder.client import KeyProcess
+    from aspenfs.features.secrets.service.login_work import LoginWork
+    from aspenfs.host.accounts import find_account
+    from aspenfs.host.system import SystemEntropy
+
+    def members(seal: Seal) -> ClusterUnseal | None:
+        return ClusterUnseal(seal, resources.peers, others) if resources.peers is not None else None
+
+    def others() -> Mapping[int, str]:
+        own = resources.store.node_id
+        return {node: name for node, name in resources.node_names().items() if node != own}
+
+    assert resources.filesystem is not None
+    trail = AuditTrail(resources.directory / DIRECTORY, resources.clock, TrailHeads(resources.store))
+    name, _, cluster_id = resources.cluster.rpartition("/")
+    probe = MajorityProbe(resources.store, lambda: resources.view().leader)
+    node = NodeDescription(resources.release, name, cluster_id, probe)
+    core = AccessCore(
+        resources.store,
+        KeyProcess(),
+        resources.clock,
+        SystemEntropy(),
+        lambda: resources.node_names().get(resources.store.node_id, ""),
+        members,
+        trio.to_thread.run_sync,
+        resources.uid,
+        trail,
+        node,
+        resources.filesystem.inodes.table("secrets"),
+        fetch=HttpFetch(),
+        login_work=LoginWork(),
+        accounts=find_account,
+    )
+    if core.seal.was_open:
+        core.seal.begin_takeover(trio.Event())
+    return core
+
+
+def _control(resources: Resources, core: AccessCore) -> Mapping[str, Command]:
+    from aspenfs.control.command import Command
+    from aspenfs.features.secrets.service.rpc import audit_commands, secrets_commands
+
+    check = Command(partial(_check, core))
+    return {**secrets_commands(core), **audit_commands(_trail(core)), "secrets.check": check}
+
+
+async def _check(core: AccessCore, call: Call) -> Mapping[str, int]:
+    """Verifies all sealed rows, and sends findings in the format of `check`. Returns the totals, or {} if
+    there are no secrets.
+
+    Raises Sealed if the node is sealed.
+    """
+    from aspenfs.features.secrets.core.check import check_rows
+
+    try:
+        if core.seal.config is None:
+            return {}
+        count = await check_rows(core, lambda *found: call.item(["secrets", *found, False, False]))
+    except (errors.Corrupt, errors.Diverged) as error:  # the state itself is not served
+        await call.item(["secrets", "", f"not checked: {error}", False, False])
+        return {}
+    return {"sealed_rows": count}
+
+
+def _figures(core: AccessCore) -> Mapping[str, int]:
+    from aspenfs.features.secrets.service.monitor import figures
+
+    return figures(core.seal)
+
+
+def _monitor(resources: Resources, core: AccessCore) -> Monitor:
+    from aspenfs.features.secrets.service.monitor import SecretsMonitor
+
+    return SecretsMonitor(core.seal)
+
+
+def _trail(core: AccessCore) -> AuditTrail:
+    from aspenfs.features.secrets.service.audit.trail import AuditTrail
+
+    assert isinstance(core.audit, AuditTrail)
+    return core.audit
+
+
+def _problems(core: AccessCore) -> Sequence[ClusterProblem]:
+    problem = _trail(core).problem()
+    return [*([problem] if problem is not None else []), *_trail(core).copy_problems.values()]
+
+
+def _startup(resources: Resources, core: AccessCore) -> Startup | None:
+    from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
+    from aspenfs.features.secrets.service.keyholder.handover import SecretsStartup
+
+    unseal = None if resources.unseal is None else AutoUnseal(core, resources.store, resources.unseal)
+    return SecretsStartup(core.seal, unseal)
+
+
+async def _begin(resources: Resources, core: AccessCore) -> None:
+    from aspenfs.features.secrets.service.keyholder.handover import take_over
+
+    if resources.succession is not None:
+        await take_over(core, resources.succession, resources.unseal)
+
+
+async def _hand_over(resources: Resources, core: AccessCore) -> None:
+    from aspenfs.features.secrets.service.keyholder.handover import hand_over
+
+    assert resources.succession is not None
+    await hand_over(core, resources.succession)
+
+
+async def _end(resources: Resources, core: AccessCore) -> None:
+    await core.seal.seal()
+
+
+async def _run(resources: Resources, core: AccessCore) -> None:
+    """Runs the audit trail's tasks and the periodic maintenance."""
+    import logging
+
+    import trio
+
+    from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
+    from aspenfs.features.secrets.service.audit.copies import copy_records
+
+    log = logging.getLogger(__name__)
+    maintenance = SecretsMaintenance(core)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_trail(core).run)
+        nursery.start_soon(copy_records, core, _trail(core).batches, _trail(core).copy_problems)
+        while True:
+            await trio.sleep(LOOK_S)
+            try:
+                await maintenance.take_turn()
+            except errors.AspenError as error:
+                log.warning("secrets: left to the next turn: %s", error)
+
+
+def _routes(resources: Resources, core: AccessCore) -> Sequence[BaseRoute]:
+    from aspenfs.features.secrets.web import vault
+
+    return vault.routes(core)
+
+
+async def _wants_certificates(core: AccessCore) -> bool:
+    """Returns whether this node knows of a mount of the cert method."""
+    try:
+        return any(mount.type == "cert" for mount in (await core.opened().mounts.table()).values())
+    except errors.AspenError:  # sealed, above all
+        return False
+
+
+FEATURE: Final = Feature(
+    name="access",
+    make_service=_make,
+    commands={
+        "identity": (
+            "aspenfs.features.secrets.cli.identity",
+            "identity",
+            "People and machines: list, link, disable.",
+        ),
+        "audit": ("aspenfs.features.secrets.cli.audit", "audit", "Who has read and written secrets here."),
+        "login": (_LOGIN, "login", "Get a token from a cluster, for secrets and git."),
+        "logout": (_LOGIN, "logout", "Revoke the token of a login."),
+        "git-credential": (_LOGIN, "git_credential", "What git runs to get the token of a login."),
+    },
+    control=_control,
+    startup=_startup,
+    begin=_begin,
+    run=_run,
+    end=_end,
+    hand_over=_hand_over,
+    problems=_problems,
+    figures=_figures,
+    monitor=_monitor,
+    routes=_routes,
+    wants_certificates=_wants_certificates,
+    metric_prefix="secrets",
+)
