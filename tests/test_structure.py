@@ -2,6 +2,7 @@
 
 import ast
 import re
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -37,3 +38,22 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert any(imports.values())
     TopologicalSorter(imports).prepare()
+
+
+@cache
+def imports_of_tests() -> list[tuple[str, str]]:
+    """Returns (importer, imported module) for each import from tests/ in tests/ and tools/."""
+    graph = grimp.build_graph("tests", "tools", cache_dir=None)
+    found = [
+        (importer, name)
+        for importer in sorted(graph.modules)
+        for name in graph.find_modules_directly_imported_by(importer)
+        if name.startswith("tests.")
+    ]
+    assert found
+    return found
+
+
+def test_nothing_imports_a_test_file() -> None:
+    """What several files need belongs in a module of its own."""
+    assert not [(importer, name) for importer, name in imports_of_tests() if ".test_" in name]

@@ -26,7 +26,7 @@ from aspenfs.features.secrets.core.pki import engine as pki
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
-from tests.daemon.test_node import opened
+from tests.daemon.unmounted_node import opened
 from tests.features.forge.hosted import in_trio
 from tests.mount.mounting import ROOT
 from tests.mount.networks import free_port

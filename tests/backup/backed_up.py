@@ -1,5 +1,6 @@
 """What the tests of backups share: a node with some of everything, and a backup of it as bytes."""
 
+import io
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -7,13 +8,17 @@ from typing import Any
 
 import trio
 
+from aspenfs import errors
 from aspenfs.backup.online_backup import OnlineBackup
+from aspenfs.backup.restore import RestoreResult, restore
+from aspenfs.chunks.local.cache import ChunkCache
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.members.manager import Member
 from aspenfs.cluster.peers import certificate_manager, tickets
 from aspenfs.control.command import Call
+from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import put
-from tests.cluster.store.test_replay_floor import Node
+from tests.cluster.store.node_on_disk import Node
 from tests.features.files.core.volumes import CALLER
 from tests.kv.subject import FakeClock
 
@@ -22,6 +27,7 @@ FILES = {b"small": b"inline", b"one": random.Random(1).randbytes(300_000),
          b"empty": b""}  # fmt: skip
 LEASE_MS = 60_000
 OTHER_NODE = 4711
+LATER_NS = FakeClock().time_ns() + 90 * 86_400 * 1_000_000_000
 
 
 async def write_file(node: Node, name: bytes, data: bytes) -> None:
@@ -120,3 +126,40 @@ def a_backup(directory: Path) -> bytes:
 
     on_a_node(directory, take)
     return found[0]
+
+
+def damage(node: Node, directory: Path, data: bytes) -> bytes:
+    """Makes the chunk that begins like `data` unreadable; its name."""
+    (path,) = [path for path in (directory / "blobs").glob("*.segment") if data[:1000] in path.read_bytes()]
+    content = bytearray(path.read_bytes())
+    at = content.index(data[:1000])
+    content[at] ^= 1
+    path.write_bytes(content)
+    node.chunk_store._cache = ChunkCache(0)
+    return next(digest for digest in node.chunk_store.digests() if _unreadable(node, digest))
+
+
+def _unreadable(node: Node, digest: bytes) -> bool:
+    try:
+        node.chunk_store.read(digest)
+    except errors.Corrupt:
+        return True
+    return False
+
+
+def restored(
+    backup: bytes, directory: Path, name: str | None = None, map_bytes: int = 1 << 30
+) -> RestoreResult:
+    clock = FakeClock()
+    clock.now_ns = LATER_NS
+    directory.mkdir(exist_ok=True)
+    return restore(
+        io.BytesIO(backup),
+        "a.aspen",
+        directory,
+        name=name,
+        clock=clock,
+        entropy=SystemEntropy(),
+        map_bytes=map_bytes,
+        segment_bytes=1 << 16,
+    )

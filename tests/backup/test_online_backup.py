@@ -15,14 +15,21 @@ from aspenfs.backup.format import BackupFrameKind, BackupFrameReader
 from aspenfs.backup.verification import BackupProgress, read
 from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
-from aspenfs.chunks.local.cache import ChunkCache
 from aspenfs.control.command import Call
 from aspenfs.kv import rows
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.types import put
 from aspenfs.limits import TRANSFER_AGE_MAX_S
-from tests.backup.backed_up import FILES, applied, backup_of, on_a_node, taken, write_file
-from tests.cluster.store.test_replay_floor import Node
+from tests.backup.backed_up import (
+    FILES,
+    applied,
+    backup_of,
+    damage,
+    on_a_node,
+    taken,
+    write_file,
+)
+from tests.cluster.store.node_on_disk import Node
 
 Test = Callable[[Node], Awaitable[None]]
 
@@ -134,25 +141,6 @@ def test_who_takes_the_rows_too_slowly_gets_an_error(tmp_path: Path) -> None:
         assert late
 
     on_a_node(tmp_path, test, clock)
-
-
-def damage(node: Node, directory: Path, data: bytes) -> bytes:
-    """Makes the chunk that begins like `data` unreadable; its name."""
-    (path,) = [path for path in (directory / "blobs").glob("*.segment") if data[:1000] in path.read_bytes()]
-    content = bytearray(path.read_bytes())
-    at = content.index(data[:1000])
-    content[at] ^= 1
-    path.write_bytes(content)
-    node.chunk_store._cache = ChunkCache(0)
-    return next(digest for digest in node.chunk_store.digests() if _unreadable(node, digest))
-
-
-def _unreadable(node: Node, digest: bytes) -> bool:
-    try:
-        node.chunk_store.read(digest)
-    except errors.Corrupt:
-        return True
-    return False
 
 
 def test_a_chunk_that_cannot_be_read_ends_it_unless_asked_to_go_on_without(tmp_path: Path) -> None:

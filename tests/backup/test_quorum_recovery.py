@@ -11,75 +11,27 @@ import trio
 from aspenfs import errors
 from aspenfs.backup.new_cluster import OfflineApplier, convert_to_new_cluster
 from aspenfs.backup.quorum_recovery import NodeInspection, QuorumRecoveryResult, force_new_cluster, inspect
-from aspenfs.cluster.consensus.driver import encode_configuration
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.peers import credentials
-from aspenfs.cluster.raft.types import Configuration, EntryKind
+from aspenfs.cluster.raft.types import EntryKind
 from aspenfs.cluster.state import quarantine
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv import commands, levels
-from aspenfs.kv.commands import TXN, Command
-from aspenfs.kv.types import Operation, put
-from tests.backup.backed_up import FILES, OTHER_NODE, fill, read_file
+from aspenfs.kv.commands import Command
+from aspenfs.kv.types import put
+from tests.backup.backed_up import FILES, OTHER_NODE, read_file
+from tests.backup.survivor import HARD_STATE, LOGGED, a_survivor
 from tests.cluster.store.killed import killed_at
-from tests.cluster.store.test_replay_floor import Node
+from tests.cluster.store.node_on_disk import Node
 from tests.kv.subject import FakeClock
 from tests.sizes import long_only
 
 SEGMENT_BYTES = 1 << 16
-HARD_STATE = (9, OTHER_NODE.to_bytes(8, "little"))
-LOGGED = {b"k/app": b"proposed there", b"k/app2": b"proposed here", b"k/last": b"of the log"}
-VOTERS = Configuration((1, OTHER_NODE, 4713))
-
-
-def command(*operations: Operation) -> bytes:
-    return commands.encode(Command(TXN, FakeClock().time_ns(), None, ([], operations, [])))
-
-
-def a_survivor(directory: Path) -> int:
-    """One of three members, with entries above its state of which nobody knows whether they were
-    committed; the last index of its log."""
-
-    async def make() -> None:
-        node = Node(directory)
-        try:
-            await fill(node)
-        finally:
-            node.close()
-
-    directory.mkdir(exist_ok=True)
-    trio.run(make)
-    credentials.establish(directory, FakeClock(), SystemEntropy())
-    (directory / "peer.json").write_text("{}")
-    here = identity.read(directory)
-    assert here is not None
-    state = StateDb(directory / "state")
-    state.apply(
-        [], state.applied_index, {TERM: (2).to_bytes(8, "big"), CONFIGURATION: encode_configuration(VOTERS)}
-    )
-    state.sync()
-    state.close()
-    wal = Wal.open(RealDisk(directory), "wal", here.cluster_id, background=False)
-    wal.save_hard_state(*HARD_STATE)
-    header = OTHER_NODE.to_bytes(8, "little") + (1).to_bytes(8, "little")
-    for kind, payload in (
-        (EntryKind.NORMAL, b""),
-        (EntryKind.PROPOSAL, header + command(put(b"k/app", LOGGED[b"k/app"]))),
-        (EntryKind.CONFIGURATION, command(put(b"k/app", b"no command: the kind says so"))),
-        (EntryKind.NORMAL, command(put(b"k/app2", LOGGED[b"k/app2"]))),
-        (EntryKind.PROPOSAL, header + b"not a command"),
-        (EntryKind.PROPOSAL, header + command(put(b"k/last", LOGGED[b"k/last"]))),
-    ):
-        wal.append(int(kind), 8, wal.last_index + 1, payload)
-    last = wal.last_index
-    wal.close()
-    return last
 
 
 def recovered(directory: Path) -> QuorumRecoveryResult:

@@ -12,7 +12,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.backup.format import FILE_HEAD
-from aspenfs.backup.restore import RestoreResult, restore
+from aspenfs.backup.restore import restore
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.peers import certificate_manager, tickets
@@ -27,19 +27,19 @@ from aspenfs.kv.speculative import writers
 from aspenfs.kv.types import put
 from tests.backup.backed_up import (
     FILES,
+    LATER_NS,
     LEASE_MS,
     OTHER_NODE,
     a_backup,
     backup_of,
     on_a_node,
     read_file,
+    restored,
     taken,
 )
 from tests.cluster.store.killed import killed_at
-from tests.cluster.store.test_replay_floor import Node
+from tests.cluster.store.node_on_disk import Node
 from tests.kv.subject import FakeClock
-
-LATER_NS = FakeClock().time_ns() + 90 * 86_400 * 1_000_000_000
 
 
 @pytest.fixture(scope="module")
@@ -50,24 +50,6 @@ def origin(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def backup(origin: Path) -> bytes:
     return a_backup(origin)
-
-
-def restored(
-    backup: bytes, directory: Path, name: str | None = None, map_bytes: int = 1 << 30
-) -> RestoreResult:
-    clock = FakeClock()
-    clock.now_ns = LATER_NS
-    directory.mkdir(exist_ok=True)
-    return restore(
-        io.BytesIO(backup),
-        "a.aspen",
-        directory,
-        name=name,
-        clock=clock,
-        entropy=SystemEntropy(),
-        map_bytes=map_bytes,
-        segment_bytes=1 << 16,
-    )
 
 
 def on(directory: Path, test: Callable[[Node], Awaitable[None]]) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.mount.networks import free_port
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 from tools.harness.figures import memory_mib, report
 from tools.harness.fixtures import new_mount, scratch
 

@@ -29,10 +29,9 @@ from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host import identity, state_swap
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
-from tests.backup.backed_up import FILES, a_backup, backup_of, on_a_node, taken
-from tests.backup.test_online_backup import damage
-from tests.backup.test_quorum_recovery import a_survivor
-from tests.cluster.store.test_replay_floor import Node
+from tests.backup.backed_up import FILES, a_backup, backup_of, damage, on_a_node, taken
+from tests.backup.survivor import a_survivor
+from tests.cluster.store.node_on_disk import Node
 from tests.control.controlled import Daemon, short_directory
 from tests.mount.mounting import BIN
 

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.cluster.peers.tickets import JoinTicket
+from tests.cli.inputs import TICKET
 
-TICKET = JoinTicket(b"c" * 16, "demo", ("node1.example:7420",), b"f" * 32, b"s" * 20, 2_000_000_000).encode()
 PRINTED = f"ticket 0e3f, good for one node until 12:00; on the host run:\r\n  aspen join {TICKET} /mnt\r\n"
 DEADLINE_S = 30
 

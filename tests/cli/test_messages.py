@@ -18,7 +18,7 @@ from aspenfs.features.kv.cli import lock, watch
 from aspenfs.host import identity
 from aspenfs.kv.memory_store import MemoryStore
 from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.cli.test_join import TICKET
+from tests.cli.inputs import TICKET
 from tests.control.controlled import Daemon, short_directory
 
 HOOK = {"name": "h", "handler": "exec", "state": "failing", "node": "n1", "delivered": 0, "failed": 1,

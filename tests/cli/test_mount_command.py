@@ -1,7 +1,6 @@
 """The real `mount.aspen`, as a process: its refusals, their exit codes and their texts."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -10,41 +9,11 @@ import pytest
 from aspenfs.cli.mount import main, user_allow_other
 from aspenfs.daemon.readiness import OPTIONS_VARIABLE
 from aspenfs.daemon.state_lock import StateLock
-from aspenfs.fuse import mounts
 from aspenfs.host import identity
-from aspenfs.host.paths import StateDirectory
-from aspenfs.host.system import SystemEntropy
+from tests.cli.inputs import Place
 
 OK, USAGE, SYSTEM, MOUNT_FAILED = 0, 1, 2, 32  # mount(8)
 NOBODY = 65534
-COMMAND = [sys.executable, "-m", "aspenfs.cli.mount"]
-
-
-class Place:
-    """A mountpoint, and a state directory that holds the cluster `demo`, never started."""
-
-    def __init__(self, base: Path) -> None:
-        self.mountpoint = base / "mnt"
-        self.state = StateDirectory(base / "state")
-        self.mountpoint.mkdir()
-        self.state.path.mkdir()
-        identity.create(self.state.path, "demo", SystemEntropy())
-
-    def mount(
-        self, *arguments: str, prefix: tuple[str, ...] = (), **variables: str
-    ) -> subprocess.CompletedProcess[str]:
-        """Runs mount.aspen; nothing may be mounted by it, whatever it says."""
-        environ = {**os.environ, "ASPEN_STATE_DIR": str(self.state.path), **variables}
-        done = subprocess.run(
-            [*prefix, *COMMAND, *arguments],
-            env=environ,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        assert mounts.find_mount(self.mountpoint) is None
-        return done
 
 
 @pytest.fixture

@@ -13,8 +13,7 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cli.aspen import aspen
 from aspenfs.features.files.core import layout
 from aspenfs.kv.types import merge, patch, put, set_attributes
-from tests.backup.backed_up import FILES, backup_of, on_a_node, taken
-from tests.backup.test_online_backup import damage
+from tests.backup.backed_up import FILES, backup_of, damage, on_a_node, taken
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import Mounted
 

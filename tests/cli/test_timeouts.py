@@ -19,8 +19,8 @@ from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
 from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.client.test_connection import HELLO, failed, scripted
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.control.scripted import HELLO, failed, scripted
 
 QUIET = {"start": b"quiet/", "end": b"quiet0"}
 

@@ -12,7 +12,7 @@ from aspenfs.cli import mount
 from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.daemon.process import exit_code
 from aspenfs.daemon.readiness import watchdog_s
-from tests.cli.test_mount_command import Place
+from tests.cli.inputs import Place
 
 UNIT = dict(re.findall(r"^(\w+)=(.*)", (SYSTEM_FILES / "aspenfs@.service").read_text(), re.MULTILINE))
 FINAL = [int(code) for code in UNIT["RestartPreventExitStatus"].split()]

@@ -1,9 +1,6 @@
 """The client and its users, when connections end and requests fail at chosen points."""
 
-import contextlib
-import socket
-import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -13,11 +10,10 @@ import pytest
 from aspenfs import errors
 from aspenfs.client import locks
 from aspenfs.client.connection import ControlClient, KeyEvent
-from aspenfs.control import protocol
 from tests.cli.calling import REFUSED, UNREACHABLE, Aspen
-from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
+from tests.control.controlled import Daemon, short_directory
+from tests.control.scripted import HELLO, failed, scripted
 
-HELLO = {"hello": protocol.GREETING}
 RECORD = [b"l/7", b"", 0, 1, 1, 1, 7, {}]
 
 
@@ -25,35 +21,6 @@ RECORD = [b"l/7", b"", 0, 1, 1, 1, 7, {}]
 def path() -> Iterator[Path]:
     with short_directory() as directory:
         yield directory / "ctl.sock"
-
-
-@contextlib.contextmanager
-def scripted(path: Path, *connections: list[dict[str, Any]]) -> Generator[None, None, None]:
-    """Sends each connection its messages, then ends it. Further connections are refused."""
-
-    def serve() -> None:
-        for messages in connections:
-            with listener.accept()[0] as connection, contextlib.suppress(ConnectionError):
-                if messages is connections[-1]:
-                    path.unlink()
-                connection.settimeout(DEADLINE_SECONDS)
-                connection.sendall(b"".join(map(protocol.encode, messages)))
-                connection.shutdown(socket.SHUT_WR)
-                while connection.recv(4096):
-                    pass
-
-    with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
-        listener.settimeout(DEADLINE_SECONDS)
-        thread = threading.Thread(target=serve)
-        thread.start()
-        try:
-            yield
-        finally:
-            thread.join()
-
-
-def failed(number: int, error: errors.AspenError) -> dict[str, Any]:
-    return {"id": number, "error": protocol.encode_error(error)}
 
 
 @pytest.mark.parametrize(

@@ -505,3 +505,12 @@ async def until(condition: Callable[[], bool]) -> None:
     """Returns when it holds."""
     while not condition():  # noqa: ASYNC110 – virtual time costs nothing
         await trio.sleep(0.0005)
+
+
+def with_hosts(test: Callable[[Hosts, Host, Host, Host], Awaitable[None]], seed: int = 0) -> None:
+    async def main(hosts: Hosts) -> None:
+        a, b, c = [await hosts.host(node_id) for node_id in (1, 2, 3)]
+        await hosts.everywhere()
+        await test(hosts, a, b, c)
+
+    run(main, seed)

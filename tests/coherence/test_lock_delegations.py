@@ -14,8 +14,7 @@ from aspenfs.features.files.service.lock_status import LockStatus
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.levels import LOCK_DELEGATIONS
 from tests.coherence.hosts import run, together, until
-from tests.coherence.test_lock_failures import INO, OTHER_INO, keep_session, start_waiting, table
-from tests.coherence.test_locks import CUT_OFF_S, lock, tries
+from tests.coherence.locks import CUT_OFF_S, INO, OTHER_INO, keep_session, lock, start_waiting, table, tries
 from tests.features.subject import Mounted
 
 SHARED = lock(write=False)

@@ -14,29 +14,10 @@ from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import put
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.vfs.lock_table import Lock
-from tests.coherence.hosts import Host, Hosts, run, together, until
-from tests.coherence.test_locks import CUT_OFF_S, lock, tries, with_hosts
+from tests.coherence.hosts import Host, Hosts, run, until, with_hosts
+from tests.coherence.locks import CUT_OFF_S, INO, OTHER_INO, keep_session, lock, start_waiting, table, tries
 from tests.features.files.core.volumes import losing_races
 from tests.features.subject import Mounted
-
-INO, OTHER_INO = 100, 101  # a lock needs no inode
-
-
-def table(host: Host) -> list[tuple[int, bool]]:
-    """(node, whether it waits) of each fcntl lock on INO."""
-    locks = [found for ino, found in host.tree.locks.all() if ino == INO and not found.is_flock]
-    return [(found.host, bool(found.ticket)) for found in locks]
-
-
-def start_waiting(host: Host, ino: int = INO) -> list[object]:
-    """Starts a blocking request. The list gets its result: None, or an error."""
-    results: list[object] = []
-
-    async def wait() -> None:
-        results.extend(await together(partial(host.tree.lock, ino, lock(), waits=True)))
-
-    host.tasks.spawn(wait)
-    return results
 
 
 async def hold_with_a_fast_clock(host: Host) -> None:
@@ -46,17 +27,6 @@ async def hold_with_a_fast_clock(host: Host) -> None:
     assert await tries(host, INO, lock(2, flock=True))
     host.tasks.spawn(partial(host.tree.lock, INO, lock(3, flock=True), waits=True))
     await trio.sleep(1)
-
-
-def keep_session(hosts: Hosts, host: Host, through: Host) -> None:
-    """The session outlives a partition, as it does while the cluster has no leader to end it."""
-
-    async def renew() -> None:
-        while True:
-            await through.store.lease_keepalive(host.tree.orphans.session.lease)
-            await trio.sleep(5)
-
-    hosts.nursery.start_soon(renew)
 
 
 def test_a_request_that_commits_after_its_timeout_is_released() -> None:

@@ -2,7 +2,6 @@
 others."""
 
 import os
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import pytest
@@ -12,39 +11,14 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.limits import SESSION_TTL_MS
-from aspenfs.vfs.lock_table import END_MAX, Lock
-from tests.coherence.hosts import Host, Hosts, run, together, until
+from tests.coherence.hosts import Host, Hosts, run, together, until, with_hosts
+from tests.coherence.locks import CUT_OFF_S, lock, tries
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
 from tests.sizes import sized
 
 SEEDS = range(sized(2, long=6))
 INCREMENTS = sized(4, long=10)  # by each of six owners
-CUT_OFF_S = 2 * SESSION_TTL_MS / 1000
-
-
-def with_hosts(test: Callable[[Hosts, Host, Host, Host], Awaitable[None]], seed: int = 0) -> None:
-    async def main(hosts: Hosts) -> None:
-        a, b, c = [await hosts.host(node_id) for node_id in (1, 2, 3)]
-        await hosts.everywhere()
-        await test(hosts, a, b, c)
-
-    run(main, seed)
-
-
-def lock(
-    owner: int = 1, *, write: bool = True, flock: bool = False, start: int = 0, end: int = END_MAX
-) -> Lock:
-    return Lock(0, owner, flock, write, start, end, owner, owner, 0)
-
-
-async def tries(host: Host, ino: int, wanted: Lock) -> bool:
-    await host.store.barrier()
-    try:
-        await host.tree.lock(ino, wanted, waits=False)
-    except errors.WouldBlock:
-        return False
-    return True
 
 
 @pytest.mark.parametrize("waits", [False, True])

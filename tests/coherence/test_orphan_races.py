@@ -12,8 +12,8 @@ from aspenfs.features.files.core.content import REFERENCES_A_STEP
 from aspenfs.features.files.core.orphans import GRACE_ROUNDS
 from aspenfs.features.files.core.session import HOLDS_A_STEP
 from aspenfs.vfs.tree import OpenFile
-from tests.coherence.hosts import Host, Hosts, run, together
-from tests.coherence.test_orphans import LONG_S, inodes, left_over, with_hosts
+from tests.coherence.hosts import Host, Hosts, run, together, with_hosts
+from tests.coherence.orphans import LONG_S, inodes, left_over
 from tests.features.subject import whole
 
 CHUNKS = [b"%04d" % number * 4096 for number in range(REFERENCES_A_STEP + 30)]

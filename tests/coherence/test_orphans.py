@@ -1,7 +1,6 @@
 """Files without a name that are open on other hosts: kept for those who hold them, and ended afterwards."""
 
 import os
-from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
@@ -11,23 +10,10 @@ from aspenfs.features.files.core import layout
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_TTL_MS
 from aspenfs.vfs.tree import OpenFile
-from tests.coherence.hosts import Host, Hosts, run, together, until
+from tests.coherence.hosts import Host, Hosts, run, together, until, with_hosts
+from tests.coherence.orphans import DATA, LONG_S, SEEDS, inodes, left_over
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
-from tests.sizes import sized
-
-SEEDS = range(sized(4, long=10))
-DATA = b"z" * 30_000
-LONG_S = 30.0  # for all housekeeping to be over
-
-
-def with_hosts(test: Callable[[Hosts, Host, Host, Host], Awaitable[None]], seed: int = 0) -> None:
-    async def main(hosts: Hosts) -> None:
-        a, b, c = [await hosts.host(node_id) for node_id in (1, 2, 3)]
-        await hosts.everywhere()
-        await test(hosts, a, b, c)
-
-    run(main, seed)
 
 
 async def opened_elsewhere(hosts: Hosts, a: Host, b: Host, data: bytes = DATA) -> OpenFile:
@@ -35,14 +21,6 @@ async def opened_elsewhere(hosts: Hosts, a: Host, b: Host, data: bytes = DATA) -
     attr = await a.mounted.create(b"f", data)
     await hosts.everywhere()
     return await b.tree.open(attr.ino, os.O_RDWR, CALLER)
-
-
-def inodes(hosts: Hosts) -> int:
-    return sum(1 for _ in hosts.rows(layout.INODE_PREFIX))
-
-
-def left_over(hosts: Hosts) -> list[bytes]:
-    return [key for prefix in (layout.ORPHAN_PREFIX, layout.HOLD_PREFIX) for key, _ in hosts.rows(prefix)]
 
 
 @pytest.mark.parametrize("how", ["unlink", "rename"])

@@ -7,7 +7,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.vfs.tree import SetAttr
 from tests.coherence.hosts import Hosts
-from tests.coherence.test_coherence import Mount, with_mounts
+from tests.coherence.mounts import Mount, with_mounts
 from tests.features.files.core.volumes import CALLER
 
 

@@ -10,8 +10,8 @@ from aspenfs import errors
 from aspenfs.features.files.core.orphans import GRACE_ROUNDS
 from aspenfs.limits import SESSION_TTL_MS
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Attr, OpenFile
-from tests.coherence.hosts import Host, Hosts, together
-from tests.coherence.test_orphans import DATA, LONG_S, SEEDS, inodes, left_over, with_hosts
+from tests.coherence.hosts import Host, Hosts, together, with_hosts
+from tests.coherence.orphans import DATA, LONG_S, SEEDS, inodes, left_over
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
 from tests.sizes import sized

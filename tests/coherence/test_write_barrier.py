@@ -20,7 +20,7 @@ from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.vfs.coherence import OPEN, STRICT
 from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.hosts import Hosts, run, together
-from tests.coherence.test_coherence import Mount
+from tests.coherence.mounts import Mount
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import User
 

@@ -15,7 +15,7 @@ from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_REQUESTS_MAX, CONTROL_STALL_SECONDS, CONTROL_UNREAD_BYTES_MAX, MIB
 from tests.control.controlled import CLIENT, short_directory
-from tests.control.test_connections import Client
+from tests.control.ends import Client
 
 RANGE = "kv.range", {}
 GET = "kv.txn", {"then": [{"op": "get", "key": b"big"}]}

@@ -9,7 +9,7 @@ from unittest.mock import DEFAULT, AsyncMock, Mock
 
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from aspenfs import errors
 from aspenfs.control import protocol, server
@@ -17,18 +17,8 @@ from aspenfs.control.command import Call, Command, ItemSubscription
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_REQUESTS_MAX, KIB
 from tests.control.controlled import CLIENT, short_directory
-from tests.control.test_subscriptions import Numbers
+from tests.control.ends import Client, Numbers
 from tests.features.forge.hosted import in_trio
-
-
-class Client:
-    def __init__(self, stream: Any, path: str = "") -> None:
-        self.path = path
-        self.stream, self.receive = stream, server._FrameReader(stream).receive
-
-    async def send(self, *messages: Any) -> None:
-        await self.stream.send_all(b"".join(map(protocol.encode, messages)))
-        await wait_all_tasks_blocked()
 
 
 def request(number: int, method: str = "m") -> Any:

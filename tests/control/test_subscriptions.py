@@ -3,7 +3,7 @@
 import random
 import socket
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -12,42 +12,14 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.control import protocol
-from aspenfs.control.command import Cursor, ItemSubscription
+from aspenfs.control.command import ItemSubscription
 from aspenfs.control.fast_path import FastPathRequests
 from aspenfs.control.outbox import ControlOutbox
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
 from aspenfs.kv.types import delete_range, put
 from aspenfs.limits import CONTROL_PAGE_BYTES, KIB
 from tests.control.controlled import Daemon, Raw, short_directory
-
-
-class Numbers:
-    """A source of the numbers below `end`, which counts how often one is read."""
-
-    selection = "numbers"
-
-    def __init__(self, padding: bytes = b"") -> None:
-        self.end, self.read_count, self.padding = 0, 0, padding
-        self.waiting = trio.lowlevel.ParkingLot()
-        self.error: Exception | None = None
-
-    def grow(self, count: int) -> None:
-        self.end += count
-        self.waiting.unpark_all()
-
-    async def wait(self, position: Cursor) -> Cursor:
-        while position[0] >= self.end:
-            await self.waiting.park()
-        if self.error:
-            raise self.error
-        return position
-
-    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
-        return map(self._item, range(position[0], self.end))
-
-    def _item(self, number: int) -> tuple[object, Cursor]:
-        self.read_count += 1
-        return [number, self.padding], (number + 1, 0)
+from tests.control.ends import Numbers
 
 
 class Connection:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import closing
-from mmap import PAGESIZE
 from pathlib import Path
 
 import lmdb
@@ -15,16 +14,11 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.rows import Manifest, registration
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.daemon.check.node import CheckFinding, check_offline
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.paths import StateDirectory
 from tests.backup.backed_up import FILES, applied, on_a_node
-from tests.backup.test_quorum_recovery import a_survivor
-from tests.cluster.store.test_replay_floor import Node
-
-
-def check(directory: Path, *, repair: bool) -> list[CheckFinding]:
-    return list(check_offline(StateDirectory(directory), repair=repair, done=lambda totals: None))
+from tests.backup.survivor import a_survivor
+from tests.cluster.store.node_on_disk import Node
+from tests.daemon.offline_check import check, damage_pages
 
 
 def damage(directory: Path, data: bytes) -> None:
@@ -53,14 +47,6 @@ def test_a_damaged_chunk_is_reported(tmp_path: Path, repair: bool) -> None:
     found = [(finding.part, finding.mended) for finding in check(tmp_path, repair=repair)]
     assert found[0] == ("blobs", repair)
     assert not repair or ("files", False) in found
-
-
-def damage_pages(directory: Path, data: bytes) -> None:
-    """Changes the number in the head of each page of LMDB that holds `data`."""
-    content = bytearray((directory / "data.mdb").read_bytes())
-    for start in range(0, len(content), PAGESIZE):
-        content[start] ^= data in content[start : start + PAGESIZE]
-    (directory / "data.mdb").write_bytes(content)
 
 
 @pytest.mark.parametrize("spoil", [damage, damage_pages])

@@ -1,7 +1,5 @@
 """A whole node without its mount: the problems in its status, and failures at its start and its end."""
 
-from collections.abc import Generator
-from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
@@ -13,25 +11,10 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.chunk_parts import ChunkParts
-from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.status.cluster import ChunkFacts
-from aspenfs.host.paths import StateDirectory
+from tests.daemon.unmounted_node import opened
 from tests.features.forge.hosted import in_trio
-
-
-@contextmanager
-def opened(path: Path, name: str = "demo", options: str = "") -> Generator[Node, None, None]:
-    """Closes the stores also if the constructor fails, which ends the process of a daemon."""
-    node = Node.__new__(Node)
-    try:
-        Node.__init__(
-            node, parse_mount(name, str(path / "mnt"), [options], environ={}, uid=0), StateDirectory(path)
-        )
-        yield node
-    finally:
-        with closing(node.chunk_store):
-            node.store.close()
 
 
 def causes(node: Node) -> str:

@@ -19,7 +19,7 @@ from aspenfs.features.hooks.tree.files import HookFiles
 from aspenfs.features.status.service import event_stream
 from tests.backup.backed_up import applied, on_a_node
 from tests.cluster.store.store_cluster import until
-from tests.daemon.test_checking_offline import check
+from tests.daemon.offline_check import check
 
 
 def damaged(*arguments: Any, **options: Any) -> None:

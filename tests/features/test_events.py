@@ -1,7 +1,6 @@
 """Events whose type does not follow from the changed row alone."""
 
 from pathlib import Path
-from typing import Any
 
 import trio
 
@@ -10,18 +9,12 @@ from aspenfs.events.core.stream import EventStream
 from aspenfs.features.files.service import events
 from aspenfs.features.forge.service import events as forge_events
 from aspenfs.features.secrets.service import events as secrets_events
+from tests.events.core.event_world import types_of
 from tests.features.files.core.volumes import Setup, run
 from tests.features.forge.hosted import in_trio
 from tests.features.forge.teams import ANN, Team, in_team
 from tests.features.secrets.core.cores import Secrets
 from tests.kv.subject import FakeClock
-
-
-async def types_of(change: Any, store: Any, decoder: Any) -> Any:
-    stream = EventStream(store, FakeClock(), "c", [decoder], trio.lowlevel.checkpoint)
-    start = await stream.join()
-    await change
-    return [event.type for event in (await stream.read(start, EventSelection())).events]
 
 
 @in_trio

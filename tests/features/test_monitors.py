@@ -21,9 +21,9 @@ from aspenfs.features.topics.service.monitor import TopicsMonitor
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from tests.features.forge.hosted import in_trio
-from tests.features.hooks.service.test_ownership import Member
+from tests.features.member_store import Member
 from tests.features.secrets.core.cores import Secrets
-from tests.features.topics.core.test_api import Node, alone
+from tests.features.topics.core.lone_node import Node, alone
 from tests.kv.subject import FakeClock, FakeEntropy
 
 

@@ -6,11 +6,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.kv import commands, history, keys, leases
-from aspenfs.kv.apply import evaluate
-from aspenfs.kv.commands import Command
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.state import Outcome
-from aspenfs.kv.types import Operation, append, delete, delete_range, merge, prefix_end, put
+from aspenfs.kv.types import append, delete, delete_range, merge, put
 from aspenfs.limits import (
     COMPACT_EFFECTS_MAX,
     COMPACT_REVISIONS_MAX,
@@ -18,29 +14,10 @@ from aspenfs.limits import (
     DEDUP_S,
     TXN_DELETED_KEYS_MAX,
 )
+from tests.kv.entries import Log
 
 SECOND = 1_000_000_000
 CLIENT, OTHER = b"c" * 16, b"o" * 16
-
-
-class Log:
-    """Applies entries to a state; indices may be skipped, as if other entries were there."""
-
-    def __init__(self) -> None:
-        self.state = MemoryState()
-        self.index = 0
-
-    def run(self, kind: int, *body: Any, time_ns: int = 0, dedup: tuple[bytes, int] | None = None) -> Outcome:
-        self.index += 1
-        outcome = evaluate(self.state, self.index, Command(kind, time_ns, dedup, body))
-        self.state.apply(outcome.effects)
-        return outcome
-
-    def txn(self, *operations: Operation, dedup: tuple[bytes, int] | None = None) -> Outcome:
-        return self.run(commands.TXN, (), operations, (), dedup=dedup)
-
-    def keys(self, prefix: bytes) -> list[bytes]:
-        return [key for key, _ in self.state.items(prefix, prefix_end(prefix))]
 
 
 def test_a_client_is_forgotten_by_log_position() -> None:

@@ -12,25 +12,14 @@ from aspenfs.kv import commands, keys
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.types import Operation, put
+from aspenfs.kv.types import put
 from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX
+from tests.kv.entries import run, settle
 from tests.kv.subject import FakeClock, FakeEntropy, nothing_more
 
 
 def an_engine(base: MemoryState | None = None, clock: FakeClock | None = None, **keywords: Any) -> Engine:
     return Engine(base or MemoryState(), clock or FakeClock(), FakeEntropy(), trio.Event, **keywords)
-
-
-def run(engine: Engine, *operations: Operation, origin: object = None) -> int:
-    index, outcome = engine.submit(engine.txn_command([], operations)[0], origin)
-    assert not isinstance(outcome.result, errors.AspenError)
-    return index
-
-
-def settle(engine: Engine, base: MemoryState) -> None:
-    engine.committed_to(engine.revision)
-    base.apply(engine.overlay.pending(engine.revision))
-    engine.overlay.evict(engine.revision)
 
 
 def test_preparing_changes_nothing() -> None:

@@ -20,6 +20,14 @@ from tests.mount.posix.on_client import ON_CLIENT, is_left_out
 SMALL_DISK_BYTES: Final = 384 << 20  # 128 MiB are for the log, 48 are kept back
 _numbers: Final = itertools.count(1)
 
+# By itself, pytest shows the values in a failed assertion only for test files.
+pytest.register_assert_rewrite(
+    "tests.mount.cluster.cases_coherence",
+    "tests.mount.cluster.cases_locks",
+    "tests.mount.cluster.cases_paths",
+    "tests.mount.holders",
+)
+
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     here = Path(__file__).parent

@@ -13,7 +13,7 @@ from aspenfs.client.connection import ControlClient
 from tests.features.forge.gits import run
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 
 EVERYTHING = 'path "forge/*" { capabilities = ["read", "update"] }'
 

@@ -12,15 +12,15 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.mount_options import parse_mount
+from tests.mount.etcd_process import server_pid
 from tests.mount.mounting import Mount, alive, wait_for
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 
 BYTES = {"key", "range_end", "value", "name", "keys"}
 
@@ -72,13 +72,6 @@ class Etcd:
     def keys(self, prefix, **options):
         found = self("kv/range", key=f"{prefix}/", range_end=f"{prefix}0", **options)
         return "".join(one["key"][-1] for one in found.get("kvs", ())), found.get("count"), "more" in found
-
-
-def server_pid(mount):
-    children = [
-        pid for task in Path(f"/proc/{mount.pid}/task").glob("*/children") for pid in task.read_text().split()
-    ]
-    return next(int(pid) for pid in children if "etcd.service" in Path(f"/proc/{pid}/cmdline").read_text())
 
 
 @pytest.fixture(scope="module")

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.features.forge.accounts import MANUAL, PEOPLE
 from tests.features.forge.gits import commit, make
-from tests.features.forge.service.test_self_service import MANUAL, PEOPLE
-from tests.features.secrets.core.identity.test_ssh_keys import new_key
+from tests.features.secrets.core.identity.people import new_key
 from tests.mount.clients import ClientHost, open_secrets
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import BIN

@@ -21,7 +21,7 @@ from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import ProxyNetwork
 from tests.mount.smart_http import EVERYTHING, Server
 from tests.sizes import sized
-from tests.web.test_certificate import make as make_certificate
+from tests.web.self_signed import make as make_certificate
 
 FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
 PROTECTED = [{"refs": "refs/heads/main", "fast_forward": True}]

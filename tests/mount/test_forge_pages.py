@@ -20,9 +20,9 @@ from aspenfs.features.forge.cli import remotes
 from tests.browser import ENTER, TAB, Browser, chromium
 from tests.features.forge.gits import commit, git, make, run
 from tests.features.secrets.issuer import Issuer
+from tests.mount.commanding import says
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
-from tests.mount.test_forge_tracker import says
 from tests.mount.visitors import Document, Visitor
 
 MARKUP: Final = "\"'><i id=leak onclick=x>&"

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 from click.shell_completion import ShellComplete
-from click.testing import CliRunner
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from tests.features.forge.gits import commit, git, make, refused
 from tests.mount.clusters import Cluster, Node
+from tests.mount.commanding import says
 from tests.mount.mounting import Mount
 
 ANN, BOB = 41234, 42345
@@ -24,13 +24,6 @@ admins = []
 refs = "refs/heads/main"
 approvals = 1
 """
-
-
-def says(mount: Mount, line: str, *more: str, code: int = 0, stdin: bytes = b"") -> str:
-    arguments = ["--state-dir", str(mount.state), *line.split(), *more]
-    result = CliRunner().invoke(aspen, arguments, input=stdin, catch_exceptions=False)
-    assert result.exit_code == code, result.output
-    return result.output
 
 
 def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 from aspenfs.features.secrets.cli.vault_import.source import read_token
 from tests.cli.calling import REFUSED, Aspen
 from tests.mount.mounting import Mount, wait_for
-from tests.mount.test_http import Api
-from tests.web.test_certificate import make
+from tests.mount.vault_api import Api
+from tests.web.self_signed import make
 
 
 @pytest.fixture(scope="module")

@@ -12,26 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import PLAIN, commit, git, make
+from tests.features.forge.gits import commit, git, make
+from tests.mount.holders import ask, start
 from tests.mount.mounting import Mount, wait_for
 
 # It holds a push whose objects are in the quarantine.
 HOOK = "#!/bin/sh\ntouch {0}/held; read -r line < {0}/gate\n"
-
-
-def start(stack: ExitStack, directory: Path, *arguments: str) -> subprocess.Popen:
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    environment = {"PATH": os.environ["PATH"], **PLAIN}
-    process = subprocess.Popen(["git", *arguments], cwd=directory, env=environment, text=True, **pipes)
-    stack.enter_context(process)
-    stack.callback(process.kill)
-    return process
-
-
-def ask(process: subprocess.Popen, lines: str) -> str:
-    process.stdin.write(lines)
-    process.stdin.flush()
-    return process.stdout.readline().strip()
 
 
 def opened(stack: ExitStack, path: Path, flags: int = os.O_RDONLY) -> int:

@@ -9,7 +9,7 @@ from aspenfs.features.kv.tree.paths import key_of, path_of
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import KEY_BYTES_MAX
 from tests.features.subject import KVSetup, Mounted, run
-from tests.properties.test_kv_paths import keys
+from tests.properties.kv_keys import keys
 from tests.sizes import sized
 
 short = st.lists(

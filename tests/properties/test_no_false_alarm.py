@@ -18,8 +18,8 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.kv.types import delete_range, put
 from tests.backup.backed_up import applied, read_file, write_file
 from tests.cluster.store.compared import compared_cluster
-from tests.cluster.store.test_replay_floor import Node
-from tests.daemon.test_checking_offline import check
+from tests.cluster.store.node_on_disk import Node
+from tests.daemon.offline_check import check
 from tests.sizes import sized
 
 LIVES = int(os.environ.get("ASPEN_LIVES", sized(1, long=2)))

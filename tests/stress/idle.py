@@ -15,7 +15,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from aspenfs.host import descriptors
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 from tools.harness.figures import cpu_s, memory_mib
 
 QUICK = "--connections 10 --seconds 0.1"

@@ -13,7 +13,7 @@ from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile, Tree
-from tests.coherence.test_locks import lock
+from tests.coherence.locks import lock
 from tests.features.files.core.volumes import CALLER, Setup, run
 from tests.features.subject import Mounted
 from tests.vfs.mounts import shown

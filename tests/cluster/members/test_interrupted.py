@@ -4,9 +4,6 @@ The store does not tick and time is virtual, so leadership changes only by the t
 """
 
 import logging
-from collections.abc import Iterator
-from contextlib import closing
-from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -17,43 +14,19 @@ from aspenfs import errors
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.members.manager import Act, MemberManager
 from aspenfs.cluster.members.peer_service import DeferredPeers
-from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
+from aspenfs.cluster.raft.configuration_changes import ChangeKind
 from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.refusals import REMOVED
 from aspenfs.kv import levels
 from tests.chunks.replication.chunk_cluster import run
-from tests.cluster.store.driver import open_store
-
-
-def propose(store: NodeStore, kind: ChangeKind, node: int) -> None:
-    store.consensus.replica.change_configuration(ConfigurationChange((MemberChange(kind, node),)))
-    store.consensus.wake()
-    store.pipeline.sync_now()
-
-
-def acknowledge(store: NodeStore) -> None:
-    consensus = store.consensus
-    store.pipeline.sync_now()
-    consensus.receive(2, [Message(MessageType.APP_RESP, 1, 2, consensus.term, index=consensus.last_index)])
+from tests.cluster.store.lone_leader import acknowledge, propose
+from tests.cluster.store.lone_leader import store as store
 
 
 def depose(store: NodeStore) -> None:
     store.consensus.receive(2, [Message(MessageType.HEARTBEAT, 1, 2, store.consensus.term + 1)])
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[NodeStore]:
-    """Voters 1 and 2, and the learner 3. None has a row."""
-    with closing(open_store(tmp_path)) as store:
-        trio.run(store.checkpoint)  # a leader changes no members before an entry of its term is committed
-        store.pipeline.sync_now()
-        propose(store, ChangeKind.ADD_LEARNER, 3)
-        propose(store, ChangeKind.ADD_VOTER, 2)
-        acknowledge(store)
-        assert store.consensus.configuration[:3] == ((1, 2), (), (3,))
-        yield store
 
 
 def test_a_change_without_a_majority_is_sent_and_times_out(store: NodeStore) -> None:

@@ -19,7 +19,7 @@ from aspenfs.host import identity
 from aspenfs.host.refusals import REMOVED
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from tests.cluster.store.store_cluster import StoreCluster, store_cluster, until
+from tests.cluster.store.store_cluster import StoreCluster, leader_of, store_cluster, until
 from tests.cluster.transfer.transfer_wire import Wire
 from tests.kv.subject import FakeClock, FakeEntropy
 
@@ -57,12 +57,6 @@ async def cluster_with_members(
         for store in cluster.stores.values():
             await store.barrier()  # each has the rows of the others
         yield cluster, everybody
-
-
-def leader_of(cluster: StoreCluster) -> int:
-    leader = cluster.leader()
-    assert leader is not None
-    return leader.node_id
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])

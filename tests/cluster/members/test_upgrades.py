@@ -19,8 +19,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from tests.cluster.members.test_manager import leader_of
-from tests.cluster.store.store_cluster import StoreCluster, store_cluster, until
+from tests.cluster.store.store_cluster import StoreCluster, leader_of, store_cluster, until
 
 OLD, NEW = levels.FIRST, levels.KNOWN
 

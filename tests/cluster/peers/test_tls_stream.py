@@ -2,8 +2,6 @@
 
 import random
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -15,31 +13,12 @@ from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import ProtocolError
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from tests.cluster.peers.nodes import in_trio, make_authority, make_credentials
+from tests.cluster.peers.tls_pair import frame, pair
 
 
 @pytest.fixture
 def shown(tmp_path: Path) -> NodeCredentials:
     return make_credentials(tmp_path, make_authority(), 1)
-
-
-@asynccontextmanager
-async def pair(shown: NodeCredentials) -> AsyncIterator[tuple[TlsStream, TlsStream]]:
-    """Client and server, the handshake done."""
-    one, two = socket.socketpair()
-    client = TlsStream(one, shown.client_context(), server=False)
-    server = TlsStream(two, shown.server_context(), server=True)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(client.handshake)
-        nursery.start_soon(server.handshake)
-    try:
-        yield client, server
-    finally:
-        client.close()
-        server.close()
-
-
-def frame(data: bytes) -> bytes:
-    return len(data).to_bytes(4, "big") + data
 
 
 SIZES = [1, 2, 3, 100, 65_530, 65_531, 65_532, 65_533, 70_000, 5, 16_384, 1 << 20, 7, PEER_FRAME_BYTES_MAX, 1]

@@ -158,3 +158,9 @@ async def until(condition: Callable[[], object], seconds: float = SECONDS_MAX) -
     with trio.fail_after(seconds):
         while not condition():  # noqa: ASYNC110 – most conditions are figures without an event
             await trio.sleep(0.005)
+
+
+def leader_of(cluster: StoreCluster) -> int:
+    leader = cluster.leader()
+    assert leader is not None
+    return leader.node_id

@@ -12,7 +12,7 @@ from aspenfs.cluster.store.checkpoints import CheckpointDigest
 from aspenfs.cluster.store.divergence import CHECKPOINT, COMPARE, DivergenceDetector
 from aspenfs.cluster.store.node_store import NodeStore
 from tests.chunks.replication.chunk_cluster import run
-from tests.cluster.members.test_interrupted import store as store
+from tests.cluster.store.lone_leader import store as store
 from tests.cluster.transfer.transfer_wire import Wire
 from tests.kv.subject import FakeClock
 

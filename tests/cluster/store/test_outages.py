@@ -13,7 +13,8 @@ from aspenfs.kv.outages import Outages
 from aspenfs.kv.types import put
 from aspenfs.limits import LEASE_OUTAGES_MAX, LEASE_RETURN_MS, LEASE_TIME_WRITE_MS
 from tests.cluster.store.store_cluster import store_cluster, until
-from tests.kv.test_engine import FakeClock, FakeEntropy, run, settle
+from tests.kv.entries import run, settle
+from tests.kv.subject import FakeClock, FakeEntropy
 
 USERS, MOUNTS = 1, 2
 

@@ -27,10 +27,10 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
 from tests.backup.backed_up import applied, read_file, write_file
-from tests.backup.test_quorum_recovery import a_survivor
+from tests.backup.survivor import a_survivor
 from tests.cluster.state.old_state import compact, unseal
-from tests.cluster.store.test_replay_floor import Node
-from tests.daemon.test_checking_offline import check, damage_pages
+from tests.cluster.store.node_on_disk import Node
+from tests.daemon.offline_check import check, damage_pages
 from tests.kv.subject import FakeClock
 from tests.sizes import sized
 

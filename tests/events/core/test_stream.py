@@ -2,7 +2,6 @@
 
 import os
 import random
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.events.core import cluster_events, journal_reader, kv_events, maintenance
+from aspenfs.events.core import journal_reader, kv_events, maintenance
 from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
@@ -25,59 +24,9 @@ from aspenfs.kv import commands, journal
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Operation, Record, delete, delete_range, exists, put
+from aspenfs.kv.types import delete, delete_range, exists, put
+from tests.events.core.event_world import ALL, World, in_world
 from tests.kv.subject import FakeClock, FakeEntropy
-
-ALL = EventSelection()
-
-
-class World:
-    def __init__(self) -> None:
-        self.clock = FakeClock()
-        self.log: list[bytes] = []
-        self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event, lambda _, one: self.log.append(one))
-        self.view = ObservedCluster(1, 1, {1: ObservedMember("a", "voter", True)})
-        decoders = [kv_events.DECODER, cluster_events.DECODER]
-        self.stream = EventStream(
-            self.store, self.clock, "c", decoders, trio.lowlevel.checkpoint, lambda: self.view
-        )
-        self.upkeep = maintenance.JournalMaintenance(self.stream, bytes_max=2_000)
-
-    async def do(self, *operations: Operation) -> int:
-        return (await self.store.txn([], operations)).revision
-
-    async def register(self) -> StreamPosition:
-        start = await self.stream.register("f")
-        assert start is not None
-        assert start == self.stream.cursor("f")
-        return start
-
-    async def events(self, position: StreamPosition, selection: EventSelection = ALL) -> list[StreamEvent]:
-        found: list[StreamEvent] = []
-        while (page := await self.stream.read(position, selection, gaps=True)).following != position:
-            found += page.events
-            position = page.following
-        return found
-
-    async def lines(self, position: StreamPosition, selection: EventSelection = ALL) -> list[str]:
-        return [f"{event.type} {event.subject}" for event in await self.events(position, selection)]
-
-    async def settle(self, after_ns: int = 0) -> None:
-        self.clock.now_ns += after_ns
-        while await self.upkeep.take_turn():
-            pass
-
-    def rows(self, prefix: bytes = journal.ROWS) -> list[Record]:
-        return [row for _, row in self.store.range(prefix, prefix + b"\xff")]
-
-
-def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
-    async def run() -> None:
-        with trio.fail_after(60):
-            await test(World())
-
-    return lambda: trio.run(run)
 
 
 @in_world

@@ -14,17 +14,17 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.authentication import identify_key
 from aspenfs.features.secrets.core.identity.index import IdentityIndex
 from aspenfs.kv.memory_store import MemoryStore
-from tests.backup.backed_up import backup_of, taken
-from tests.backup.test_restore import restored
-from tests.cluster.store.test_replay_floor import opened
-from tests.features.forge.core.tracker.test_importer import ISSUE, begin
-from tests.features.forge.core.tracker.test_reviews import ANCHOR, TOPIC
+from tests.backup.backed_up import backup_of, restored, taken
+from tests.cluster.store.node_on_disk import opened
+from tests.features.forge.accounts import PEOPLE, Office
 from tests.features.forge.forges import ChunksHere
 from tests.features.forge.hosted import in_trio
-from tests.features.forge.service.test_self_service import PEOPLE, Office
 from tests.features.forge.teams import ADMIN, ANN, BOB, Team
-from tests.features.secrets.core.identity.test_people import believing  # noqa: F401 – a fixture
-from tests.features.secrets.core.identity.test_ssh_keys import new_key
+from tests.features.forge.tracker_samples import ANCHOR, ISSUE, TOPIC, begin
+from tests.features.secrets.core.identity.people import (
+    believing,  # noqa: F401 – a fixture
+    new_key,
+)
 from tests.kv.subject import FakeClock, FakeEntropy
 
 

@@ -22,8 +22,8 @@ import pytest
 
 from aspenfs.features.exports.core.protocol import ENTRIES_MAX, NAMES_MAX
 from aspenfs.features.exports.service.client_cache import INODES_MAX
-from tests.mount.cluster import test_coherence, test_locks, test_paths
-from tests.mount.cluster.test_mounts_inside import MOUNTED, Container
+from tests.mount.cluster import cases_coherence, cases_locks, cases_paths
+from tests.mount.cluster.container import MOUNTED, Container
 from tests.mount.clusters import Cluster, Node
 from tests.mount.differential import Differential
 from tests.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
@@ -65,7 +65,7 @@ ONLY: Final = {
 }
 globals().update(
     (name, test)
-    for module in (test_coherence, test_paths, test_locks)
+    for module in (cases_coherence, cases_paths, cases_locks)
     for name, test in vars(module).items()
     if name.startswith("test_")
 )
@@ -231,7 +231,7 @@ def test_hosts_that_create_one_name_at_once_all_get_that_file(cluster: Fleet, tr
 
     for number in range(sized(20, long=100)):
         paths = [host.mountpoint / tree / str(number) for host in cluster]
-        test_coherence.at_once(*(partial(append, path) for path in paths))
+        cases_coherence.at_once(*(partial(append, path) for path in paths))
         assert [path.read_text() for path in paths] == ["xxx"] * 3
 
 
@@ -301,7 +301,7 @@ def steps():
         "client crashed": client.crash,
     }
     try:
-        with test_coherence.holding(client, script) as step:
+        with cases_coherence.holding(client, script) as step:
             for name, cause in breaks.items():
                 cause()
                 other.sh(f"cd files/inside; printf '{name}' > new; mv new other")

@@ -1,6 +1,5 @@
 """Delegations on real mounts: recalls, and holders that hang, die, are cut off or have a full disk."""
 
-import itertools
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -11,12 +10,12 @@ import pytest
 
 from tests.mount.chaos_faults import SmallDisk
 from tests.mount.chaos_series import Series
+from tests.mount.cluster.delegations import held_directory
 from tests.mount.clusters import COMMAND_S, Cluster, Node
 from tests.mount.mounting import ROOT
 from tests.sizes import cases, long_only
 
 NOWSYNC, WSYNC = 2, 3  # nodes
-ACCEPTED = "files_changes_accepted"
 GIT = "git -c user.name=t -c user.email=t@example.org"
 # Extends a series until its input ends or a call fails.
 BUILDER = """
@@ -35,7 +34,6 @@ except OSError as error:
     failure = error.errno
 print(series.steps, series.durable, failure)
 """
-_numbers = itertools.count()
 
 
 @pytest.fixture(scope="module")
@@ -54,20 +52,6 @@ def cluster(hosts: tuple[Cluster, SmallDisk]) -> Iterator[Cluster]:
     cluster.revive()
     cluster.wait_usable(COMMAND_S)
     assert len(set(cluster.digests().values())) == 1
-
-
-def held_directory(cluster: Cluster, holder: Node) -> str:
-    """A new directory in which `holder` has just accepted a change ahead of the log."""
-    path = f"files/held-{next(_numbers)}"
-    holder.sh(f"mkdir {path}")
-
-    def accepts() -> bool:
-        before = holder.figure(ACCEPTED)
-        holder.sh(f"mkdir {path}/probe; rmdir {path}/probe")
-        return holder.figure(ACCEPTED) >= before + 2
-
-    cluster.wait_for(accepts)
-    return path
 
 
 @contextmanager

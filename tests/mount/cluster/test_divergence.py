@@ -8,7 +8,7 @@ import pytest
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.kv import records
 from aspenfs.kv.types import Record
-from tests.mount.cluster.test_mounts_inside import MOUNTED, Container
+from tests.mount.cluster.container import MOUNTED, Container
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import BIN, wait_for
 

@@ -10,7 +10,7 @@ from tests.browser import chromium
 from tests.features.forge.gits import PLAIN
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import ProxyNetwork, free_port
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 
 PAGE = Path(__file__).parents[3] / "docs/forge/README.md"
 STEP = re.compile(r"^(\w+)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", re.MULTILINE)

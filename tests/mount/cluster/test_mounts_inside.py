@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.cluster.test_catching_up import WHOLE_STATE, outrun_log
-from tests.mount.cluster.test_coherence import KEPT_S, at_once
-from tests.mount.cluster.test_quorum import refusal
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import usable_network, without_mounts
+from tests.mount.cluster.container import MOUNTED, Container
+from tests.mount.cluster.refusals import refusal
+from tests.mount.cluster.scripts import KEPT_S, at_once
+from tests.mount.cluster.state_transfer import WHOLE_STATE, outrun_log
+from tests.mount.clusters import Cluster
+from tests.mount.networks import usable_network
 from tests.mount.older.sitecustomize import RELEASE
 from tests.sizes import cases, long_only
 
@@ -24,40 +25,6 @@ SMALL_LOG = True
 pytestmark = pytest.mark.mount
 ROOT = Path(__file__).parents[3]
 OLDER = {RELEASE: "6.1.0-32-amd64", "PYTHONPATH": f"{ROOT}/tests/mount/older:{ROOT}"}
-
-
-class Container:
-    """A process with a mount namespace of its own, in which a tmpfs and a bind mount are inside the mount:
-    on the directory files/NAME/volume and on the file files/NAME/setting."""
-
-    def __init__(self, node: Node, name: str) -> None:
-        node.sh(f"mkdir -p files/{name}/volume; touch files/{name}/setting")
-        script = f"""
-            {without_mounts(but=node.mountpoint)}
-            here={node.mountpoint}/files/{name}
-            mount -t tmpfs none $here/volume && touch $here/volume/inside
-            mount --bind /proc/version $here/setting
-            while read; do
-                echo $(ls $here/volume 2>&1; head -c 5 $here/setting 2>&1)
-            done
-        """
-        command = [*node.network.place(node.number), "unshare", "--mount", "bash", "-c", script]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self.look() == MOUNTED  # before the test cuts the node off
-
-    def look(self) -> str:
-        """What is in the volume, and how the setting begins."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.write("\n")
-        self._process.stdin.flush()
-        return self._process.stdout.readline().strip()
-
-    def close(self) -> None:
-        self._process.communicate()
-
-
-MOUNTED = "inside Linux"
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from tests.mount.cluster.test_coherence import at_once, holding, python
+from tests.mount.cluster.scripts import at_once, holding, python
 from tests.mount.clusters import Cluster, Node
 from tests.sizes import sized
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import free_port
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 
 SMALL_LOG = True
 

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from tests.mount.clients import ClientHost, add_client, make_export
-from tests.mount.cluster.test_coherence import GRACE_S, KEPT_S, holding, until
+from tests.mount.cluster.scripts import GRACE_S, KEPT_S, holding, until
 from tests.mount.fleets import Fleet, catch_up, exporting_cluster
 from tests.mount.mounting import ROOT
 from tests.sizes import sized

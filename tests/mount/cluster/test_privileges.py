@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.mount.cluster.test_coherence import at_once, python
+from tests.mount.cluster.scripts import at_once, python
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import Network
 

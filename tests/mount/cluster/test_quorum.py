@@ -3,14 +3,14 @@
 import errno
 import os
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from tests.mount.clusters import Cluster, Ended
+from tests.mount.cluster.refusals import refusal
+from tests.mount.clusters import Cluster
 
 SMALL_LOG = True
 
@@ -57,12 +57,6 @@ def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_readin
     cluster.mend()
     third.start("")
     assert third.sh("cat kv/there", timeout_s=20) == "there\n"
-
-
-def refusal(act: Callable[[], object]) -> str:
-    with pytest.raises(Ended) as caught:
-        act()
-    return str(caught.value)
 
 
 def test_when_one_of_three_is_away_everybody_says_so_and_writes_go_on(cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.mount.cluster.test_secrets_page import type_in
+from tests.mount.cluster.sessions import type_in
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 

@@ -20,11 +20,10 @@ from tests.features.forge.gits import commit, git, make
 from tests.mount import forking, releases
 from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster
+from tests.mount.holders import ask, hold_keys, hold_status, is_locked, start
 from tests.mount.mounting import ROOT, find_keeper, sleeps_in, wait_for
 from tests.mount.networks import usable_network
 from tests.mount.posix.calls import error
-from tests.mount.test_takeover_forge_topics import ask, start
-from tests.mount.test_takeover_kv import hold_keys, hold_status, is_locked
 from tests.sizes import long_only
 
 SMALL_LOG = True

@@ -12,8 +12,8 @@ import pytest
 from aspenfs.host import installed
 from aspenfs.kv import levels
 from tests.mount import forking, releases
-from tests.mount.cluster.test_catching_up import WHOLE_STATE
-from tests.mount.cluster.test_delegations import ACCEPTED, held_directory
+from tests.mount.cluster.delegations import ACCEPTED, held_directory
+from tests.mount.cluster.state_transfer import WHOLE_STATE
 from tests.mount.clusters import Cluster, Node
 from tests.mount.releases import Release, upgrade
 from tests.sizes import cases, long_only

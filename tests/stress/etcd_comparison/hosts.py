@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from hyperframe.frame import DataFrame, HeadersFrame, SettingsFrame
 
 from aspenfs.features.etcd.service.clients import HOST_CONNECTIONS_MAX
-from tests.features.secrets.core.auth.test_cert import CA, DAY, Made
+from tests.features.secrets.core.auth.client_certificates import CA, DAY, Made
+from tests.mount.etcd_process import server_pid
 from tests.mount.mounting import wait_for
 from tests.mount.networks import HostNetwork
-from tests.mount.test_etcd import server_pid
 from tests.stress.etcd_comparison.servers import ENVIRONMENT
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median, memory_mib

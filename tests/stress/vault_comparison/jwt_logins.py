@@ -19,7 +19,7 @@ from tests.features.secrets.issuer import GITHUB, GITLAB, KUBERNETES, Issuer, Si
 from tests.mount.clusters import Cluster
 from tests.mount.networks import ProxyNetwork, free_port
 from tests.stress.vault_comparison.servers import Server
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 
 PAGE: Final = Path(__file__).parents[3] / "docs/secrets/jwt.md"
 # Mount, role, the claims that it accepts, and changes to them that it refuses.

@@ -20,7 +20,7 @@ from aspenfs.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from aspenfs.vfs.tree import SetAttr
-from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.features.files.core.volumes import CALLER, Setup, run, scattered
 from tests.features.subject import Mounted
 
 
@@ -41,14 +41,6 @@ def test_times_beyond_64_bits_of_ns_are_kept_as_the_nearest(wanted: int, kept: i
         assert await setup.tree.getattr(attr.ino) == after
 
     run(test)
-
-
-async def scattered(setup: Setup, extents: int) -> int:
-    """A file of so many extents of one byte, every second byte a hole."""
-    attr, _ = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
-    for index in range(extents):
-        await setup.tree.writer.write(attr.ino, 2 * index, b"x")
-    return attr.ino
 
 
 def test_a_write_over_more_extents_than_a_transaction_deletes() -> None:

@@ -20,7 +20,7 @@ from aspenfs.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from aspenfs.vfs.tree import FALLOC_ZERO_RANGE, OpenFile, SetAttr
-from tests.coherence.test_locks import lock
+from tests.coherence.locks import lock
 from tests.features.files.core.volumes import Setup, run
 from tests.features.subject import ROOT, Mounted, User
 

@@ -86,3 +86,11 @@ def everything(setup: Setup) -> Iterator[bytes]:
 def losing_races(volume: Volume) -> AbstractContextManager[object]:
     """Meanwhile the compares of each transaction fail, as if another node always came first."""
     return patch.object(volume, "txn", lambda *_, **__: volume.store.txn([absent(USAGE_KEY)], []))
+
+
+async def scattered(setup: Setup, extents: int) -> int:
+    """A file of so many extents of one byte, every second byte a hole."""
+    attr, _ = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
+    for index in range(extents):
+        await setup.tree.writer.write(attr.ino, 2 * index, b"x")
+    return attr.ino

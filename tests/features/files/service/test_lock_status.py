@@ -2,7 +2,7 @@
 
 from aspenfs.features.files.service.lock_status import lock_status_rows
 from tests.coherence.hosts import Hosts, run
-from tests.coherence.test_locks import lock
+from tests.coherence.locks import lock
 
 
 def test_a_range_shows_its_first_and_its_last_byte() -> None:

@@ -11,8 +11,8 @@ from aspenfs.control.command import Call
 from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.rpc import forge_commands
 from aspenfs.features.forge.service.tracker_rpc import tracker_commands
+from tests.features.forge.served import Served
 from tests.features.forge.teams import Team, in_team
-from tests.features.forge.web.test_smart_http import Served
 
 
 @in_team

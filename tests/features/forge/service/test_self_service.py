@@ -1,57 +1,14 @@
 """What people may do for themselves, under the policy of the manual, and what their tokens may."""
 
-import re
-from pathlib import Path
-from types import SimpleNamespace
-
 import pytest
 import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import ROOT_USER
-from aspenfs.features.forge.service.self_service import METHODS
-from aspenfs.features.forge.web.authentication import identify
 from aspenfs.features.secrets.core.auth import personal_tokens
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import CallerCredentials
-from aspenfs.web.connection import HttpPeer
-from tests.features.forge.forges import forge
+from tests.features.forge.accounts import Office
 from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.identity.test_people import Place, believing, rule  # noqa: F401 – a fixture
-from tests.features.secrets.core.identity.test_ssh_keys import new_key, suspend_commits
-
-MANUAL = (Path(__file__).parents[4] / "docs/forge/accounts.md").read_text()
-PEOPLE = re.search(r"```hcl\n(.*?)```", MANUAL, re.DOTALL)[1]
-
-
-class Office(Place):
-    """`ann` and `bob` are the tokens of two logins, whose own policy is `own`."""
-
-    async def start(self):
-        await super().start()
-        await self.write("sys/policies/acl/people", policy=PEOPLE + rule("secret/*"))
-        ids = [await self.entity(name, (self.accessor, name)) for name in ("ann", "bob")]
-        await self.group("developers", member_entity_ids=ids, policies="people")
-        self.ann, self.bob = [(await self.login(name))["client_token"] for name in ("ann", "bob")]
-        self.service = SimpleNamespace(forge=forge(), people=self.people, secrets=self.core)
-        return self
-
-    async def visitor(self, token):
-        return await identify(self.service, HttpPeer(), token)
-
-    async def ask(self, token, method, /, **given):
-        return await METHODS[method]((await self.visitor(token)).requester(CallerCredentials(token)), given)
-
-    async def refuses(self, cause, token, method, /, **given):
-        with pytest.raises(errors.AspenError, match=cause):
-            await self.ask(token, method, **given)
-
-    async def personal(self, name="t", **given):
-        return (await self.ask(self.ann, "account.create-token", name=name, **given))["token"]
-
-    async def rights(self, token, *names):
-        visitor, verbs = await self.visitor(token), (SecretsOperation.READ, SecretsOperation.UPDATE)
-        return ["".join(verb[0] for verb in verbs if visitor.allows(verb, f"forge/{one}")) for one in names]
+from tests.features.secrets.core.identity.people import Place, believing, new_key, rule, suspend_commits  # noqa: F401 – a fixture
 
 
 @in_trio

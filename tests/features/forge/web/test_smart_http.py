@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
-from starlette.routing import Router
 
 from aspenfs import errors
 from aspenfs.control.command import Call
@@ -16,77 +15,18 @@ from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.objects.pack_format import BLOB
 from aspenfs.features.forge.service import mirrors
-from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.rpc import forge_commands
-from aspenfs.features.forge.tree.principals import PrincipalResolver
-from aspenfs.features.forge.web.pages.section import add_to
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.smart.router import routes
 from aspenfs.features.secrets.core.auth.token_rows import Token
-from aspenfs.features.site.web.renderers import RendererPool
-from aspenfs.features.site.web.site import Site
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
 from tests.features.forge.packs import entry, pack_of
 from tests.features.forge.paths import Paths
+from tests.features.forge.served import Served
 from tests.features.forge.teams import ADMIN, MAIN, Team, in_team
-from tests.features.secrets.core.cores import Secrets
-
-
-class Served:
-    """Requests come from root. A page is the name of its template and its values."""
-
-    def __init__(self, team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        async def render(_: Any, template: Any, values: Any) -> Any:
-            return f"{template} {values}".encode()
-
-        monkeypatch.setattr(RendererPool, "render", render)
-        self.secrets, people = Secrets(), PrincipalResolver(team.forge.clock.monotonic_ns, str)
-        resources: Any = SimpleNamespace(status=lambda: {"mountpoint": "/mnt"}, node_names=dict)
-        self.service = ForgeService(
-            team.forge, GitHost(tmp_path / "host"), people, self.secrets.core, resources
-        )
-        site = Site(self.secrets.core, resources.status)
-        add_to(site, self.service)
-        self._app = Router(routes(self.service), default=site)
-        self.answered, self.gone = trio.Event(), trio.Event()
-
-    async def __call__(self, address: Any, body: Any = None, **headers: Any) -> Any:
-        """The status and the body, as one text that ends with "[cut]" if the answer has no end."""
-        path, _, query = address.partition("?")
-        kind = f"application/x-{path.rpartition('/')[2]}-request"
-        if self.secrets.root_token:
-            headers["authorization"] = f"Bearer {self.secrets.root_token}"
-        headers |= {"host": "h", "sec-fetch-site": "same-origin", "content-type": kind}
-        scope = {
-            "type": "http",
-            "method": "GET" if body is None else "POST",
-            "scheme": "http",
-            "path": path,
-            "raw_path": path.encode(),
-            "query_string": query.encode(),
-            "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
-            "state": {"client": SimpleNamespace(peer=HttpPeer(uid=0, gid=0))},
-        }
-        incoming, sent = [{"type": "http.request", "body": body or b""}], []
-
-        async def receive() -> Any:
-            if incoming:
-                return incoming.pop()
-            await self.gone.wait()
-            return {"type": "http.disconnect"}
-
-        async def send(message: Any) -> None:
-            sent.append(message)
-            self.answered.set()
-
-        await self._app(scope, receive, send)
-        self.headers = dict(sent[0]["headers"])
-        text = b"".join(one.get("body", b"") for one in sent).decode()
-        return f"{sent[0]['status']} {text}" + "[cut]" * (len(sent) == 1 or sent[-1].get("more_body", False))
 
 
 def raising(failure: Any) -> Any:

@@ -29,24 +29,10 @@ from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
 from aspenfs.vfs.tree import SetAttr
+from tests.features.member_store import Member
 from tests.kv.subject import FakeClock, FakeEntropy
 
 TEXT = 'events = ["kv.*"]\ntopic.name = "t"\n'
-
-
-class Member:
-    """The store as one of several nodes has it."""
-
-    alone = False
-
-    def __init__(self, store: MemoryStore, node_id: int) -> None:
-        self.node_id, self.get, self.range, self._store = node_id, store.get, store.range, store
-        self.is_cut_off = False
-
-    async def txn(self, *parts: Any) -> Any:
-        if self.is_cut_off:
-            await trio.sleep_forever()
-        return await self._store.txn(*parts)
 
 
 class Scene:

@@ -12,7 +12,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.features.kv.cli.etcd_import import command, source
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.control.controlled import short_directory
-from tests.features.kv.cli.test_kv import Shell
+from tests.features.kv.cli.shell import Shell
 
 
 class Etcd(HTTPServer):

@@ -10,51 +10,21 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.cli.aspen import aspen
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import escape_bytes
 from aspenfs.control import protocol
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from aspenfs.text import from_json_bytes, json_bytes
-from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.control.controlled import DEADLINE_SECONDS, Raw, short_directory
+from tests.features.kv.cli.shell import Shell
 
 MISSING, USAGE, COMPARE_FAILED, UNREACHABLE = 1, 2, 3, 4
-
-
-class Shell:
-    """Runs `aspen` in this process, or as a process of its own."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.daemon = Daemon(directory / "ctl.sock")
-
-    def __call__(self, *arguments: str, stdin: bytes = b"", code: int = 0) -> Result:
-        result = CliRunner().invoke(aspen, ["--state-dir", str(self.directory), *arguments], input=stdin)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        assert result.exit_code == code, result.output
-        return result
-
-    def out(self, *arguments: str, stdin: bytes = b"", code: int = 0) -> bytes:
-        return self(*arguments, stdin=stdin, code=code).stdout_bytes
-
-    def json(self, *arguments: str, stdin: bytes = b"", code: int = 0) -> Any:
-        return [json.loads(line) for line in self.out(*arguments, stdin=stdin, code=code).splitlines()]
-
-    def process(self, *arguments: str | bytes, variables=(), **options: Any) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-c", "from aspenfs.cli.start import main; main()"]
-        environment = os.environ | {"ASPEN_STATE_DIR": str(self.directory)} | dict(variables)
-        return subprocess.Popen(
-            [*command, *arguments], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options
-        )
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.host.system import SystemClock
 from tests.cluster.store.store_cluster import store_cluster
 from tests.control.controlled import CLIENT, short_directory
-from tests.control.test_connections import Client
+from tests.control.ends import Client
 from tests.features.forge.hosted import in_trio
 
 

@@ -8,6 +8,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.kv.types import EQUAL, compare_mod_revision
 from tests.features.secrets.core.cores import Secrets
 
 # dropped, applied, late: NoQuorum, and the commit happens never, at once, or in `deliver`.
@@ -76,3 +77,14 @@ async def rekey(node: Secrets, shares: list[str], count: int, **more: Any) -> An
     wanted = {"secret_shares": count, "secret_threshold": count, **more}
     begun: Any = (await node("update", "sys/rekey/init", wanted, caller=NOBODY)).data
     return await give(node, "sys/rekey/update", begun["nonce"], shares)
+
+
+class Contested(MemoryStore):
+    """While `is_contested`, each transaction with a condition fails, as if another writer were faster."""
+
+    is_contested = False
+
+    async def txn(self, compares: Any, *arguments: Any, **options: Any) -> Any:
+        if self.is_contested and compares:
+            compares = [*compares, compare_mod_revision(b"absent", EQUAL, 1)]
+        return await super().txn(compares, *arguments, **options)

@@ -9,7 +9,7 @@ from aspenfs.features.secrets.core.storage import ENTRIES
 from aspenfs.kv.types import put
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.test_rotation import MOUNT, after, restarted
+from tests.features.secrets.core.interruptions import MOUNT, after, restarted
 
 
 async def findings(secrets: Secrets) -> dict[str, str]:

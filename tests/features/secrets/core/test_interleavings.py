@@ -12,13 +12,12 @@ from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.storage import SealedStorage
 from aspenfs.features.secrets.core.transit import key_import
 from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.auth.test_leases import subject
+from tests.features.secrets.core.auth.leases import subject
 from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.engines import ask, bench
+from tests.features.secrets.core.faults import Contested
 from tests.features.secrets.core.pki.place import Place
-from tests.features.secrets.core.test_races import Contested
-from tests.features.secrets.core.transit.api import Api, b64, vault_backup
-from tests.features.secrets.core.transit.test_nodes import slow
+from tests.features.secrets.core.transit.api import Api, b64, slow, vault_backup
 from tests.kv.subject import FakeClock, FakeEntropy
 
 REFUSALS = (errors.AccessDenied, errors.Conflict, errors.InvalidArgument, errors.NotFound)

@@ -13,13 +13,12 @@ from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
 from aspenfs.features.secrets.core.storage import SealedStorage
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import EQUAL, compare_mod_revision
 from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.auth import test_leases, test_tokens
+from tests.features.secrets.core.auth import leases, tokens
 from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.engines import Bench, ask, bench, run
-from tests.features.secrets.core.kv.test_imports import METADATA, VALUES
+from tests.features.secrets.core.faults import Contested
+from tests.features.secrets.core.kv.api import METADATA, VALUES
 from tests.features.secrets.core.sops.sealing import RECIPIENTS
 from tests.features.secrets.core.transit.api import b64, vault_backup
 from tests.kv.subject import FakeClock, FakeEntropy
@@ -104,17 +103,6 @@ def test_two_nodes_that_audit_their_first_request_at_once_hash_paths_alike() -> 
     run(main)
 
 
-class Contested(MemoryStore):
-    """While `is_contested`, each transaction with a condition fails, as if another writer were faster."""
-
-    is_contested = False
-
-    async def txn(self, compares: Any, *arguments: Any, **options: Any) -> Any:
-        if self.is_contested and compares:
-            compares = [*compares, compare_mod_revision(b"absent", EQUAL, 1)]
-        return await super().txn(compares, *arguments, **options)
-
-
 @pytest.mark.parametrize(
     ("line", "data"),
     [
@@ -157,7 +145,7 @@ def test_a_request_that_loses_every_race_fails_and_can_be_repeated(line: str, da
 async def test_a_renewal_that_loses_every_race_does_not_extend_the_lease(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    at = test_leases.subject()
+    at = leases.subject()
     lease = await at.begin()
     monkeypatch.setattr(at.place.storage, "commit", AsyncMock(side_effect=errors.Conflict))
     with pytest.raises(errors.Conflict, match="try again"):
@@ -168,7 +156,7 @@ async def test_a_renewal_that_loses_every_race_does_not_extend_the_lease(
 
 @in_trio
 async def test_ending_the_leases_of_a_token_fails_if_it_loses_every_race_and_can_be_repeated(monkeypatch):
-    at = test_leases.subject()
+    at = leases.subject()
     await at.begin("db/a")
     monkeypatch.setattr(at.place.storage, "commit", AsyncMock(side_effect=errors.Conflict))
     with pytest.raises(errors.Conflict, match="will be revoked later"):
@@ -182,7 +170,7 @@ async def test_ending_the_leases_of_a_token_fails_if_it_loses_every_race_and_can
 async def test_a_parent_is_revoked_at_once_and_its_busy_child_is_orphaned_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    at = test_tokens.subject()
+    at = tokens.subject()
     parent = await at.make(ttl="1m")
     child = await at.make(await at.tokens.authenticate(parent), num_uses=1_000, ttl="1h")
     commit = at.place.storage.commit

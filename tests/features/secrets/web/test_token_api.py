@@ -21,7 +21,7 @@ from aspenfs.features.topics.web import api
 from aspenfs.kv.types import put
 from aspenfs.web.server import HttpServer
 from tests.features.secrets.core.cores import Secrets
-from tests.features.topics.core.test_api import Node
+from tests.features.topics.core.lone_node import Node
 
 PUBLISH, GROUP = "topics/t/publish", "topics/t/groups/g/"
 

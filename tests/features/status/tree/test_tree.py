@@ -11,7 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.status.tree.tree import ClusterTree, as_text, health, members, metrics
-from tests.coherence.test_locks import lock
+from tests.coherence.locks import lock
 from tests.features.subject import ROOT, Mounted, whole
 
 STATUS: dict[str, Any] = {

@@ -12,7 +12,7 @@ from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from tests.features.forge.hosted import in_trio
-from tests.features.topics.core.test_api import Node
+from tests.features.topics.core.lone_node import Node
 
 
 class Member(Node):

@@ -10,7 +10,7 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.tree.tree import TopicsTree
-from tests.features.topics.core.test_api import Node, alone
+from tests.features.topics.core.lone_node import Node, alone
 from tests.vfs.successors import Successors
 
 

@@ -12,7 +12,7 @@ from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Usage
 from tests.features.subject import Mounted, User
-from tests.features.topics.core.test_api import Node, alone
+from tests.features.topics.core.lone_node import Node, alone
 
 EXCHANGE = 2
 

@@ -3,19 +3,12 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.forge.core.tracker.importer import Importer, SourceEntry, SourceItem
+from aspenfs.features.forge.core.tracker.importer import Importer, SourceEntry
 from aspenfs.features.forge.core.tracker.issue_store import COMMENTS_BYTES_MAX
 from aspenfs.features.forge.core.tracker.items import LineAnchor
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from tests.features.forge.teams import ADMIN, ANN, BOB, FOR_MAIN, MAIN, READER, in_team
-
-ISSUE = SourceItem(5, "Title", "Body", "gitea:reader", 10, 20, ["a", "b"], [])
-
-
-async def begin(team):
-    importer = Importer(team.repository, ADMIN, 99)
-    await importer.begin("7", "http://source", 5, adopt=True)
-    return importer
+from tests.features.forge.tracker_samples import ISSUE, begin
 
 
 async def import_patch(team):

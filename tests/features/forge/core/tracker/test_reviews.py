@@ -6,16 +6,13 @@ from aspenfs import errors
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.tracker.issue_store import unpack
-from aspenfs.features.forge.core.tracker.items import LineAnchor
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.service import events
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.kv import levels
+from tests.events.core.event_world import types_of
 from tests.features.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, CY, FOR_MAIN, MAIN, READER, Team, in_team
-from tests.features.test_events import types_of
-
-TOPIC = "refs/heads/topic"
-ANCHOR = LineAnchor(1, "new", "0" * 40, b"f", 1, ("text",))
+from tests.features.forge.tracker_samples import ANCHOR, TOPIC
 
 
 def text(*before, **replaced):

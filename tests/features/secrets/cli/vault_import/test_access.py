@@ -4,7 +4,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
-from tests.features.secrets.cli.vault_import.test_policies import Node, outcomes, rule
+from tests.features.secrets.cli.vault_import.destination import Node, outcomes, rule
 
 ROLE = "auth/ci/role/job"
 

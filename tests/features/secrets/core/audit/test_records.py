@@ -3,42 +3,14 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.audit.records import AuditRecord, hash_path
+from aspenfs.features.secrets.core.audit.records import hash_path
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import CallerCredentials
+from tests.features.secrets.core.audit.memory_trail import audited
 from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.engines import run
 
 USER = CallerCredentials(uid=1000, gid=100, pid=4242)
-
-
-class Trail:
-    """`Audit` in memory. `is_full`: there is no room."""
-
-    place = "/audit"
-
-    def __init__(self) -> None:
-        self.records: list[AuditRecord] = []
-        self.is_full = False
-
-    def check_room(self) -> None:
-        if self.is_full:
-            raise errors.NoSpace("the audit trail is full")
-
-    def write(self, access: AuditRecord) -> None:
-        self.records.append(access)
-
-    def take(self) -> list[tuple[str, str, int]]:
-        """Operation, result and version of what is new."""
-        new, self.records = self.records, []
-        return [(one.operation, one.result, one.version) for one in new]
-
-
-async def audited() -> tuple[Secrets, Trail]:
-    secrets, trail = Secrets(), Trail()
-    secrets.core.audit = trail
-    await secrets.init()
-    return secrets, trail
 
 
 def test_each_request_has_one_record_with_its_result() -> None:

@@ -1,68 +1,13 @@
 """Leases: what they began ends in time, with its token, or when somebody says so."""
 
-from dataclasses import replace
-from typing import Any, NamedTuple
-
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.auth.leases import LeaseHolder, SecretLeases
+from aspenfs.features.secrets.core.auth.leases import SecretLeases
 from aspenfs.features.secrets.core.mounts import Tuning
 from aspenfs.features.secrets.core.request import DONE, JSON, CallerIdentity, SecretLease, SecretsResponse
-from tests.features.secrets.core.engines import Bench, ask, bench, run
-
-CALLER = CallerIdentity(name="token t1", token="t1")
-
-
-class Around:
-    """Surroundings in which every mount exists and no token ends."""
-
-    def __init__(self, end: Any) -> None:
-        self.end_lease, self.tuned = end, Tuning()
-
-    async def tuning(self, path: str) -> Tuning:
-        return self.tuned
-
-    async def holder(self, caller: CallerIdentity) -> LeaseHolder:
-        return LeaseHolder(caller.token)
-
-    async def revoke_tokens(self, prefix: str) -> None:
-        pass
-
-
-class Subject(NamedTuple):
-    leases: SecretLeases
-    place: Bench
-    ended: list[str]
-    fails: list[bool]  # whether the engine does, while it is not empty
-
-    async def begin(self, path: str = "db/creds/app", caller: CallerIdentity = CALLER, **more: Any) -> str:
-        lease = replace(SecretLease(duration_s=60, renewable=True, revoke="revoke", data={"n": path}), **more)
-        answer = await self.leases.begin(
-            SecretsResponse(data={}, lease=lease), path.split("/")[0], path, caller
-        )
-        assert answer.lease is not None
-        return answer.lease.id
-
-    async def ask(self, path: str, **data: Any) -> SecretsResponse:
-        return await ask(self.leases, "update", path, data)
-
-    async def after(self, seconds: int) -> list[str]:
-        """What has ended by then."""
-        self.place.clock.advance_ms(seconds * 1000)
-        await self.leases.tidy(self.place.clock.time_ns())
-        return self.ended
-
-
-def subject() -> Subject:
-    place, ended, fails = bench(), list[str](), list[bool]()
-
-    async def end(path: str, data: JSON) -> None:
-        if fails:
-            raise errors.InvalidArgument("the database does not answer")
-        ended.append(f"{path} {data['n']}")
-
-    return Subject(SecretLeases(place.storage, place.clock, place.entropy, Around(end)), place, ended, fails)
+from tests.features.secrets.core.auth.leases import CALLER, Around, subject
+from tests.features.secrets.core.engines import ask, bench, run
 
 
 def test_a_lease_ends_with_its_time_and_leaves_nothing() -> None:

@@ -16,28 +16,13 @@ from aspenfs.features.secrets.core.identity.ssh_keys import KEYS_MAX, read_key
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.ssh.keys import private_text, public_text
 from tests.features.secrets.core.engines import run
-from tests.features.secrets.core.identity.test_people import Place
-
-
-def new_key():
-    return public_text(ed25519.Ed25519PrivateKey.generate().public_key()).strip()
+from tests.features.secrets.core.identity.people import Place, new_key, suspend_commits
 
 
 def security_key():
     parts = (b"sk-ssh-ed25519@openssh.com", base64.b64decode(new_key().split()[1])[-32:], b"ssh:")
     wire = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     return f"{parts[0].decode()} {base64.b64encode(wire).decode()}"
-
-
-def suspend_commits(store):
-    """Lets other tasks run before each transaction, as a cluster does."""
-    txn = store.txn
-
-    async def suspended(*arguments):
-        await trio.testing.wait_all_tasks_blocked()
-        return await txn(*arguments)
-
-    store.txn = suspended
 
 
 def keygen(*arguments):

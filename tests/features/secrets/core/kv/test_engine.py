@@ -8,39 +8,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.kv.engine import KvEngine, merged
+from aspenfs.features.secrets.core.kv.engine import merged
 from aspenfs.features.secrets.core.request import SecretsResponse
 from aspenfs.features.secrets.core.storage import ENTRIES
-from tests.features.secrets.core.engines import Bench, ask, bench, run
+from tests.features.secrets.core.engines import run
+from tests.features.secrets.core.kv.api import Kv
 
 Ask = Callable[..., Awaitable[SecretsResponse]]
-
-
-class Kv:
-    """An engine, and the words to talk to it."""
-
-    def __init__(self) -> None:
-        self.place: Bench = bench()
-        self.engine = KvEngine(self.place.storage, self.place.clock)
-
-    async def __call__(
-        self, operation: str, path: str, data: dict[str, Any] | None = None
-    ) -> SecretsResponse:
-        return await ask(self.engine, operation, path, data)
-
-    async def write(self, path: str, data: dict[str, Any], **options: Any) -> int:
-        response = await self("update", f"data/{path}", {"data": data, "options": options})
-        assert response.data is not None
-        return int(response.data["version"])
-
-    async def read(self, path: str, version: int = 0) -> Any:
-        response = await self("read", f"data/{path}", {"version": version})
-        assert response.data is not None
-        return response.data["data"]
-
-    def rows(self) -> int:
-        """How many values there are."""
-        return sum(b"d/" in key[12:14] for key, _ in self.place.store.range(ENTRIES, b"s/f"))
 
 
 def test_each_write_makes_a_version_and_former_ones_can_be_read() -> None:

@@ -8,27 +8,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.fields import show_time
 from aspenfs.features.secrets.core.request import CallerIdentity
 from tests.features.secrets.core.engines import ask, run
-from tests.features.secrets.core.kv.test_engine import Kv
-
-VERSIONS: dict[str, Any] = {
-    "3": {"created_time": "2020-01-03T00:00:00.123456789Z", "deletion_time": "", "destroyed": False},
-    "4": {"created_time": "2020-01-04T00:00:00Z", "deletion_time": "2020-02-01T00:00:00Z",
-          "destroyed": False},
-    "5": {"created_time": "2020-01-05T00:00:00Z", "deletion_time": "", "destroyed": True},
-    "6": {"created_time": "2020-01-06T00:00:00Z", "deletion_time": "", "destroyed": False},
-}  # fmt: skip
-METADATA: dict[str, Any] = {
-    "created_time": "2020-01-01T00:00:00Z",
-    "updated_time": "2020-02-01T00:00:00Z",
-    "current_version": 6,
-    "oldest_version": 3,
-    "max_versions": 4,
-    "cas_required": True,
-    "delete_version_after": "0s",
-    "custom_metadata": {"owner": "ops"},
-    "versions": VERSIONS,
-}
-VALUES = {"3": {"n": 3}, "6": {"value": "six"}}
+from tests.features.secrets.core.kv.api import METADATA, VALUES, VERSIONS, Kv
 
 
 async def take(kv: Kv, metadata: dict[str, Any] = METADATA, **given: Any) -> Any:

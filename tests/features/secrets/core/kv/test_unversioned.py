@@ -10,7 +10,7 @@ from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.kv.levels import KV_VERSION_1
 from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.audit.test_records import audited
+from tests.features.secrets.core.audit.memory_trail import audited
 from tests.features.secrets.core.cores import Secrets
 
 VERSION_1 = {"type": "kv", "options": {"version": "1"}}

@@ -19,6 +19,7 @@ SECRETS = [bytes([number]) * 32 for number in (1, 2, 3)]
 IDENTITIES = [x25519.X25519Identity(secret) for secret in SECRETS]
 RECIPIENTS = [str(identity.recipient) for identity in IDENTITIES]
 KEYS = [keys.secret_text(x25519.X25519Identity, secret) for secret in SECRETS]
+GROUPS = 3
 
 
 def sealed(plain: str | bytes, format: str = "yaml", **rules: Any) -> bytes:
@@ -47,3 +48,11 @@ def original(
         )
     assert not done.returncode, done.stderr.decode()
     return done.stdout
+
+
+def grouped(plain: str) -> bytes:
+    """Any two of three groups open it."""
+    groups = [creation_rules.age_group(recipient) for recipient in RECIPIENTS]
+    return file.encrypt(
+        plain.encode(), "yaml", creation_rules.metadata(groups, EncryptionRule(), 2), ENTROPY, CLOCK
+    )

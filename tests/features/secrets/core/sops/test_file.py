@@ -8,11 +8,17 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.sops import creation_rules, file
-from aspenfs.features.secrets.core.sops.selection import EncryptionRule
-from tests.features.secrets.core.sops.sealing import CLOCK, ENTROPY, IDENTITIES, RECIPIENTS, opened, sealed
+from tests.features.secrets.core.sops.sealing import (
+    CLOCK,
+    ENTROPY,
+    IDENTITIES,
+    RECIPIENTS,
+    grouped,
+    opened,
+    sealed,
+)
 from tests.sizes import sized
 
-GROUPS = 3
 PLAIN = """# The database
 db:
   user: app   # not secret
@@ -26,14 +32,6 @@ cert: |
 
   -----END-----
 """
-
-
-def grouped(plain: str) -> bytes:
-    """Any two of three groups open it."""
-    groups = [creation_rules.age_group(recipient) for recipient in RECIPIENTS]
-    return file.encrypt(
-        plain.encode(), "yaml", creation_rules.metadata(groups, EncryptionRule(), 2), ENTROPY, CLOCK
-    )
 
 
 def test_what_people_wrote_around_the_values_survives() -> None:

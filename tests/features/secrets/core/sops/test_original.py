@@ -10,7 +10,15 @@ from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
 from aspenfs.features.secrets.core.sops import formats
-from tests.features.secrets.core.sops.sealing import KEYS, RECIPIENTS, opened, original, sealed
+from tests.features.secrets.core.sops.sealing import (
+    GROUPS,
+    KEYS,
+    RECIPIENTS,
+    grouped,
+    opened,
+    original,
+    sealed,
+)
 from tests.sizes import sized
 
 # fmt: off
@@ -246,8 +254,6 @@ other: 0x10 # sops:clear
 
 
 def test_key_groups_both_ways() -> None:
-    from tests.features.secrets.core.sops.test_file import GROUPS, grouped
-
     ours = grouped("a: secret")
     assert original(ours, "decrypt", keys=KEYS[1:]) == b"a: secret\n"
     rotated = original(ours, "rotate", keys=KEYS[:2])

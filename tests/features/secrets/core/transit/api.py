@@ -2,10 +2,11 @@
 
 import base64
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsResponse
@@ -72,3 +73,30 @@ def vault_backup(name: str, secret: str, **policy: Any) -> str:
         **policy,
     }
     return b64(json.dumps({"policy": settings}))
+
+
+class Slow:
+    """Storage where others get their turn before each commit; `stop_after` commits it fails."""
+
+    def __init__(self, place: Bench) -> None:
+        self._storage = place.storage
+        self.stop_after = 1_000_000
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._storage, name)
+
+    async def commit(
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+    ) -> int:
+        await trio.lowlevel.checkpoint()
+        if self.stop_after == 0:
+            raise errors.NoQuorum
+        self.stop_after -= 1
+        return await self._storage.commit(changes, expected)
+
+
+def slow(place: Bench) -> tuple[Api, Slow]:
+    storage = Slow(place)
+    api = Api(place)
+    api.engine = TransitEngine(storage, place.clock, place.entropy)
+    return api, storage

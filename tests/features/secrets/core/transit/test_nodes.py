@@ -10,35 +10,8 @@ import trio
 from aspenfs import errors
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.features.secrets.core.transit.keystore import ROWS_AT_ONCE
-from tests.features.secrets.core.engines import Bench, ask, bench, run
-from tests.features.secrets.core.transit.api import Api, b64
-
-
-class Slow:
-    """Storage where others get their turn before each commit; `stop_after` commits it fails."""
-
-    def __init__(self, place: Bench) -> None:
-        self._storage = place.storage
-        self.stop_after = 1_000_000
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._storage, name)
-
-    async def commit(
-        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
-    ) -> int:
-        await trio.lowlevel.checkpoint()
-        if self.stop_after == 0:
-            raise errors.NoQuorum
-        self.stop_after -= 1
-        return await self._storage.commit(changes, expected)
-
-
-def slow(place: Bench) -> tuple[Api, Slow]:
-    storage = Slow(place)
-    api = Api(place)
-    api.engine = TransitEngine(storage, place.clock, place.entropy)
-    return api, storage
+from tests.features.secrets.core.engines import ask, bench, run
+from tests.features.secrets.core.transit.api import Api, Slow, b64, slow
 
 
 def test_no_rotation_is_lost_when_nodes_rotate_at_once() -> None:

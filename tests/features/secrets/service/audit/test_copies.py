@@ -12,7 +12,7 @@ from aspenfs.features.secrets.service.audit.copies import copy_records
 from tests.cluster.store.store_cluster import until
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.service.audit.test_trail import Place
+from tests.features.secrets.service.audit.place import Place
 
 
 def device(path):

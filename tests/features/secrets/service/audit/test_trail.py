@@ -1,7 +1,6 @@
 """The audit trail's files: restarts, rotation, full disks, names of commands."""
 
 import errno
-import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -15,38 +14,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.audit.chain import ChainLink, ChainVerifier
-from aspenfs.features.secrets.core.audit.records import AuditRecord, TrailHeads
+from aspenfs.features.secrets.core.audit.records import AuditRecord
 from aspenfs.features.secrets.service.audit.trail import AuditTrail, files
-from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB
 from tests.cluster.store.store_cluster import until
 from tests.features.forge.hosted import in_trio
-from tests.kv.subject import FakeClock, FakeEntropy
-
-FILE_BYTES = 300 * KIB
-
-
-class Place:
-    """A directory, and the cluster's memory of its trail."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory, self.clock = directory, FakeClock()
-        self.heads = TrailHeads(MemoryStore(self.clock, FakeEntropy(), trio.Event))
-
-    def open(self, **options: int) -> AuditTrail:
-        return AuditTrail(self.directory, self.clock, self.heads, **{"file_bytes": FILE_BYTES, **options})
-
-    def records(self) -> list[dict[str, Any]]:
-        lines = [line for file in files(self.directory) for line in file.read_bytes().splitlines()]
-        return [json.loads(line) for line in lines]
-
-    def findings(self, *heads: ChainLink) -> list[str]:
-        verifier = ChainVerifier(heads)
-        found = []
-        for file in files(self.directory):
-            found += [text for _, text in verifier.read(file.read_bytes().splitlines(keepends=True))]
-        return found + [text for _, text in verifier.end()]
+from tests.features.secrets.service.audit.place import FILE_BYTES, Place
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from aspenfs.features.secrets.core.auth.jwt.config import is_safe_url
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import Node, configured
 from tests.features.secrets.issuer import Issuer, SigningKey
-from tests.web.test_certificate import make
+from tests.web.self_signed import make
 
 DISCOVERY = "/.well-known/openid-configuration"
 

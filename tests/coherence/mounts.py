@@ -1,0 +1,67 @@
+"""Hosts of `hosts.py` with a file system each, which records the invalidations for its kernel."""
+
+import os
+from collections.abc import Awaitable, Callable, Collection, Sequence
+
+from aspenfs.features.status.tree.tree import ClusterTree
+from aspenfs.kv.types import Event
+from aspenfs.vfs.coherence import OPEN, Coherence
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
+from tests.coherence.hosts import Host, Hosts, run, until
+from tests.features.files.core.volumes import CALLER
+from tests.vfs.mounts import shown
+from tests.vfs.notices import Noted
+
+
+class Mount:
+    """A host with what the kernel would be told; the root directory of files/ is looked up."""
+
+    def __init__(self, hosts: Hosts, host: Host, mode: str) -> None:
+        self.hosts, self.host, self.store, self.tree = hosts, host, host.store, host.tree
+        self.noted = Noted()
+        self.coherence = Coherence(host.store, mode, self.noted)
+        cluster = ClusterTree(dict, lambda: 1)
+        self.fs = FileSystem([host.shown, shown(cluster)], 1, self.coherence)
+        self.barriers = 0
+        barrier = host.store.barrier
+
+        async def counted(inodes: Collection[int] | None = None) -> int:
+            self.barriers += 1
+            return await barrier(inodes)
+
+        host.store.barrier = counted  # type: ignore[method-assign]
+        host.store.observe(self._observe)
+        self.files = 0
+
+    async def start(self) -> "Mount":
+        self.files, _, _ = await self.fs.lookup(ROOT_INODE, b"files")
+        for _ in range(2):
+            self.coherence.tick()
+        return self
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        self.fs.on_change(events, own=origin is self.host.volume)
+
+    async def make(self, name: bytes, data: bytes = b"") -> int:
+        fh, file, _, inode, _, _ = await self.fs.create(self.files, name, 0o644, os.O_RDWR, CALLER)
+        if data:
+            await file.write(0, data)
+        await self.fs.release(fh)
+        return inode
+
+    async def caught_up(self) -> None:
+        await until(lambda: self.store.revision == len(self.hosts.log))
+
+
+def with_mounts(
+    test: Callable[[Hosts, Mount, Mount], Awaitable[None]], mode: str = OPEN, *, alone: bool = False
+) -> None:
+    async def main(hosts: Hosts) -> None:
+        hosts.alone = alone
+        a, b = [await Mount(hosts, await hosts.host(n), mode).start() for n in (1, 2)]
+        await hosts.everywhere()
+        a.barriers = b.barriers = 0
+        await test(hosts, a, b)
+
+    run(main)
