@@ -8,12 +8,13 @@ from typing import Any, Protocol, TypeVar
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.features.files.core.volume import Tasks, Volume
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.host.local_user import MountView
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks, Succession
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tasks import Tasks
 from aspenfs.vfs.tree import Tree, Usage
 
 T = TypeVar("T")

@@ -26,11 +26,12 @@ from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
 from aspenfs.features.files.core.delegations.manager import Delegations, InflightInodes
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
-from aspenfs.features.files.core.delegations.recalls import COMMIT, DONE, RECALL, Recalls
+from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL, Recalls
 from aspenfs.features.files.core.locks import changes as lock_changes
-from aspenfs.features.files.core.locks import manager as lock_manager
+from aspenfs.features.files.core.locks import holder as lock_holder
 from aspenfs.features.files.core.locks.delegations import LockDelegations
-from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.files.core.locks.ports import DONE
+from aspenfs.features.files.core.locks.tables import LockTables
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
 from aspenfs.kv import dedup, levels, snapshots
 from aspenfs.kv.engine import Engine
@@ -786,7 +787,7 @@ _ALL: Final = (
     _of_locks(
         "shared-covers-exclusive",
         "a node grants an exclusive lock under a shared delegation",
-        (lock_manager, "covers", lambda delegation, locks: not any(lock.ticket for lock in locks)),
+        (lock_holder, "covers", lambda delegation, locks: not any(lock.ticket for lock in locks)),
         "locks-exclusion",
         roaming=1.0,
     ),
@@ -800,7 +801,7 @@ _ALL: Final = (
     _of_locks(
         "delegation-drops-locks",
         "the locks under a delegation are forgotten",
-        (Locks, "_recorded", lambda *_: ()),
+        (LockTables, "recorded", lambda *_: ()),
         "locks-exclusion",
     ),
     _of_locks(
@@ -813,7 +814,7 @@ _ALL: Final = (
     _of_locks(
         "delegation-never-ends",
         "a holder ignores the requests that wait in the rows",
-        (lock_manager, "is_in_demand", lambda *_: False),
+        (lock_holder, "is_in_demand", lambda *_: False),
         "locks-order",
         waiting=1.0,
     ),

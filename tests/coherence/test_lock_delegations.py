@@ -8,8 +8,8 @@ import trio
 
 from aspenfs import errors, limits
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.delegations.recalls import RECALL_LOCKS
 from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.files.core.locks.ports import RECALL_LOCKS
 from aspenfs.features.files.service.lock_status import LockStatus
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.levels import LOCK_DELEGATIONS
@@ -298,7 +298,7 @@ def test_a_successor_has_the_locks_that_were_in_memory(is_behind):
     async def test(hosts, a, b, c):
         await keep(a)
         assert a.tree.lock_now(INO, lock(), waits=False)
-        records, session = a.tree.locks._records, a.tree.orphans.session
+        records, session = a.tree.locks.tables.records, a.tree.orphans.session
         if is_behind:  # its state has no lock row yet
             store = a.store
             prefix = layout.lock_prefix(INO)
@@ -308,6 +308,7 @@ def test_a_successor_has_the_locks_that_were_in_memory(is_behind):
             )
         with patch.object(a.volume, "table", lambda name, *_: dict(records) if "held" in name else {}):
             a.tree.locks = Locks(a.volume, session, lambda _: a.tree.gate.enter())
+        a.volume.delegations.holder.serve_locks(a.tree.locks)
         a.tree.locks.take_over({lock().handle})
         await until(lambda: [found.owner for _, found in c.tree.locks.all()] == [1])
         assert not await tries(b, INO, lock())

@@ -16,13 +16,14 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.changed_paths import paths_of
-from aspenfs.features.files.core.volume import Tasks, Volume
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.display import loss_text, utc
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.kv.speculative.writes import EpochEnd
 from aspenfs.kv.types import Event
 from aspenfs.limits import LOSSES_MAX, LOST_PATHS_MAX
+from aspenfs.vfs.tasks import Tasks
 
 log = logging.getLogger(__name__)
 

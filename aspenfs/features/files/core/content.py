@@ -28,9 +28,10 @@ from aspenfs.features.files.core.layout import (
     unpack_extent,
     unpack_inode,
 )
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.rows import growth_charges
 from aspenfs.features.files.core.read_ahead import ReadAhead
-from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (

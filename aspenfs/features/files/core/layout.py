@@ -30,6 +30,13 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.core.rows import EXTENT_CHUNK as EXTENT_CHUNK
 from aspenfs.chunks.core.rows import EXTENT_PREFIX as EXTENT_PREFIX
 from aspenfs.chunks.core.rows import I64 as I64
+from aspenfs.features.files.core.locks.keys import KEPT_LOCKS_PREFIX as KEPT_LOCKS_PREFIX
+from aspenfs.features.files.core.locks.keys import LOCK_PREFIX as LOCK_PREFIX
+from aspenfs.features.files.core.locks.keys import SESSION_PREFIX as SESSION_PREFIX
+from aspenfs.features.files.core.locks.keys import kept_locks_key as kept_locks_key
+from aspenfs.features.files.core.locks.keys import lock_key as lock_key
+from aspenfs.features.files.core.locks.keys import lock_prefix as lock_prefix
+from aspenfs.features.files.core.locks.keys import session_key as session_key
 
 ROOT: Final = 1
 FIRST_ID: Final = 16  # ids below are reserved
@@ -39,9 +46,6 @@ DIRENT_PREFIX: Final = b"f/d"
 XATTR_PREFIX: Final = b"f/x"
 ORPHAN_PREFIX: Final = b"f/o"
 HOLD_PREFIX: Final = b"f/h"
-SESSION_PREFIX: Final = b"f/s"
-LOCK_PREFIX: Final = b"f/l"
-KEPT_LOCKS_PREFIX: Final = b"f/k"
 GRANT_PREFIX: Final = b"f/g"
 COUNTER_KEY: Final = b"f/n"
 USAGE_KEY: Final = b"f/u"
@@ -146,22 +150,6 @@ def hold_prefix(ino: int) -> bytes:
 
 def hold_key(ino: int, host: int) -> bytes:
     return HOLD_PREFIX + ino.to_bytes(8, "big") + host.to_bytes(8, "big")
-
-
-def session_key(host: int) -> bytes:
-    return SESSION_PREFIX + host.to_bytes(8, "big")
-
-
-def lock_prefix(ino: int) -> bytes:
-    return LOCK_PREFIX + ino.to_bytes(8, "big")
-
-
-def lock_key(ino: int, host: int) -> bytes:
-    return LOCK_PREFIX + ino.to_bytes(8, "big") + host.to_bytes(8, "big")
-
-
-def kept_locks_key(host: int) -> bytes:
-    return KEPT_LOCKS_PREFIX + host.to_bytes(8, "big")
 
 
 def grant_key(number: int) -> bytes:

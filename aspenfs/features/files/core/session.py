@@ -191,6 +191,9 @@ class MountSession:
             if self.volume.is_member(_host(key))
         ]
 
+    def is_oldest(self) -> bool:
+        return bool(self.created) and all(other.created > self.created for other in self.others())
+
     def _rows(self) -> list[tuple[bytes, Record]]:
         found = self.store.range(SESSION_PREFIX, prefix_end(SESSION_PREFIX))
         return [(key, row) for key, row in found if key != self.key]

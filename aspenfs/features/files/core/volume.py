@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from aspenfs import errors, limits
 from aspenfs.chunks.core import references
@@ -16,7 +17,7 @@ from aspenfs.chunks.core.backends import LocalChunks, Replicas
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks, no_pause
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations.manager import Delegations
-from aspenfs.features.files.core.ports import Tasks as Tasks
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.accounting import QuotaAccounting
 from aspenfs.features.files.core.quotas.rows import NO_CHARGES, Charges
 from aspenfs.kv.store import Store
@@ -34,10 +35,7 @@ from aspenfs.kv.types import (
 )
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.vfs.ledger import Tables, plain_table
-
-# The session under which this node had locks on a file when a call began; None if it had none. The call takes
-# it before its first await, because `Volume.fences` loses the entry once the node finds its locks lost.
-Fence = int | None
+from aspenfs.vfs.tasks import Tasks
 
 
 def _always_member(_: int) -> bool:
@@ -210,6 +208,12 @@ class Volume:
         if not result.succeeded:
             self.fence_compares(ino, fence)
         return result
+
+    async def ask_holder(self, holder: int, kind: str, body: object) -> Any:
+        return await self.delegations.recalls.send(holder, kind, body)
+
+    def is_under_way(self, ino: int) -> bool:
+        return self.delegations.is_under_way(ino)
 
     def fence(self, ino: int) -> Fence:
         """Returns the lock fence for a call that begins now. If a process still relies on a lost lock of the

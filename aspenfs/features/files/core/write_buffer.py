@@ -20,9 +20,10 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core.volume import Fence, Tasks
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.writer import FileWriter, WritePiece
 from aspenfs.limits import CHUNK_BYTES_MAX, CHUNK_SEGMENT_BYTES, FILE_BYTES_MAX, KIB, WAL_SEGMENT_BYTES
+from aspenfs.vfs.tasks import Tasks
 
 PAGE_BYTES: Final = 4096  # the kernel's
 PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of an append is awaited

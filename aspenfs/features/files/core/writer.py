@@ -30,8 +30,9 @@ from aspenfs.features.files.core.layout import (
     inode_key,
     unpack_inode,
 )
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.rows import growth_charges
-from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,

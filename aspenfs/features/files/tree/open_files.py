@@ -14,10 +14,11 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.attributes import AttributeOperations, GroupMembership, without_set_ids
 from aspenfs.features.files.core.content import EXTENTS_A_STEP, FileContent
 from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.namespace import Namespace
 from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.ranges import FileRanges
-from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import InodeStats
 from aspenfs.features.files.tree.quota import check_quota

@@ -116,6 +116,7 @@ class FilesTree(Tree):
         self.read_gate = self.gate
         self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
         self.locks = Locks(volume, self.orphans.session, lambda _: self.gate.enter(), self.gate.is_committed)
+        volume.delegations.holder.serve_locks(self.locks)
         self.attributes = AttributeOperations(volume, mount.drop_attributes)
         self.stats = InodeStats(volume, self.attributes, keep_atime=atime)
         self.open_files = OpenFiles(

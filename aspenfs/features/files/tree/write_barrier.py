@@ -13,8 +13,9 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, scopes
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.replay import KEPT_BYTES_MAX, WriteReplay
-from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.kv.speculative.writes import EpochEnd

@@ -18,7 +18,7 @@ from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
 from aspenfs.control.protocol import NUMBER_MAX
-from aspenfs.features.files.core.layout import SESSION_PREFIX
+from aspenfs.features.files.core.locks.keys import SESSION_PREFIX
 from aspenfs.features.kv.tree.attributes import stamp
 from aspenfs.kv import types
 from aspenfs.kv.keys import KEYS

@@ -11,7 +11,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.files.core.locks.manager import Locks
-from aspenfs.features.files.core.volume import Fence
+from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.kv.types import Compare
 from aspenfs.kv.watch import Signal

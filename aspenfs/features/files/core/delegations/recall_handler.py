@@ -14,16 +14,8 @@ from aspenfs import errors, limits
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import OwnGrants
 from aspenfs.features.files.core.delegations.policy import DelegationPolicy
-from aspenfs.features.files.core.delegations.recalls import (
-    BUSY,
-    COMMIT,
-    DONE,
-    FAILED,
-    LEAVE,
-    LIST_LOCKS,
-    RECALL,
-    RECALL_LOCKS,
-)
+from aspenfs.features.files.core.delegations.recalls import COMMIT, LEAVE, RECALL
+from aspenfs.features.files.core.locks.ports import BUSY, DONE, FAILED, LIST_LOCKS, RECALL_LOCKS
 from aspenfs.features.files.core.ports import VolumePort
 from aspenfs.seams import PeerRequests
 

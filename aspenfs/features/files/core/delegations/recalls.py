@@ -20,6 +20,7 @@ from aspenfs import errors, limits
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import Grant
 from aspenfs.features.files.core.layout import grant_key
+from aspenfs.features.files.core.locks.ports import BUSY, DONE, FAILED
 from aspenfs.features.files.core.ports import VolumePort
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.types import exists
@@ -29,10 +30,6 @@ from aspenfs.seams import PeerRequests
 RECALL: Final = "delegation.recall"
 COMMIT: Final = "delegation.commit"
 LEAVE: Final = "delegation.leave"
-RECALL_LOCKS: Final = "delegation.recall_locks"  # the body is the number of a file
-LIST_LOCKS: Final = "delegation.list_locks"  # the answer is a list of files, each with a lock row
-# Answers.
-FAILED, BUSY, DONE = range(3)
 
 _POLL_MS: Final = 20
 _LEAVE_S: Final = 3.0

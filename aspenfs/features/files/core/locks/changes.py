@@ -1,7 +1,7 @@
 """The queued changes to one file's locks: requests, releases, deadlock checks, ends of delegations.
 
 Each defines its effect on the lock table, and what replaces it after a failed commit. The queue is in
-`manager.py`, the conflict rules in `vfs/lock_table.py`.
+`queues.py`, the conflict rules in `vfs/lock_table.py`.
 """
 
 from collections.abc import Callable

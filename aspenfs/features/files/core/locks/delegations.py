@@ -3,7 +3,7 @@ of its processes from memory (docs/dev/design/locks.md, "Delegations").
 
 In the rows a delegation is a lock of the owner NODE, so the rules of `vfs/lock_table.py` hold for it. It is
 exclusive, or shared with other nodes. This module decides when a node takes one and gives it back. A wrong
-choice costs a recall, never correctness. The transactions are in `manager.py`.
+choice costs a recall, never correctness. `holder.py` acts on it.
 """
 
 from collections.abc import Callable, Iterable

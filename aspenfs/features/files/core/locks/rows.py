@@ -11,16 +11,16 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.files.core.layout import (
-    I64,
+from aspenfs.chunks.core.rows import I64
+from aspenfs.features.files.core.locks.delegations import is_delegation
+from aspenfs.features.files.core.locks.keys import (
     KEPT_LOCKS_PREFIX,
     LOCK_PREFIX,
     lock_key,
     lock_prefix,
     session_key,
 )
-from aspenfs.features.files.core.locks.delegations import is_delegation
-from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.core.locks.ports import LockHost
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -117,7 +117,7 @@ class LockRows(NamedTuple):
         return operations
 
 
-def read(volume: Volume, ino: int, *, alone: bool = False) -> LockRows:
+def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
     """Reads the locks of a file. With `alone`, only this node's locks count."""
     prefix = lock_prefix(ino)
     records = {
@@ -135,13 +135,13 @@ def read(volume: Volume, ino: int, *, alone: bool = False) -> LockRows:
     return LockRows(ino, records, sessions, parts, counted, table)
 
 
-def is_live(volume: Volume, host: int, session: int) -> bool:
+def is_live(volume: LockHost, host: int, session: int) -> bool:
     """Whether a node's session still exists in the local state. An ended session never resumes."""
     row = volume.store.get(session_key(host))
     return row is not None and row.create_revision == session and volume.is_member(host)
 
 
-def files(volume: Volume, *, waited_for: bool = False) -> Iterator[int]:
+def files(volume: LockHost, *, waited_for: bool = False) -> Iterator[int]:
     """Yields the inodes that have lock rows; with `waited_for`, only those with a waiting request."""
     last = 0
     for key, record in volume.store.scan(LOCK_PREFIX, prefix_end(LOCK_PREFIX)):
@@ -161,7 +161,7 @@ def in_memory(session: int) -> bytes:
     return I64(session)
 
 
-def nodes_with_private_locks(volume: Volume) -> Iterator[tuple[int, bool]]:
+def nodes_with_private_locks(volume: LockHost) -> Iterator[tuple[int, bool]]:
     """Yields each other node whose locks are not in rows, and whether that is permanent because its kernel
     keeps them.
     """

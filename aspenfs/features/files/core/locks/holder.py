@@ -1,0 +1,123 @@
+"""Grants locks under this node's delegations, and takes and gives back those delegations."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from aspenfs import errors
+from aspenfs.features.files.core.locks import rows as lock_rows
+from aspenfs.features.files.core.locks.changes import DelegationEnd, LockChange, LockRequest
+from aspenfs.features.files.core.locks.delegations import covers, delegation_of, is_in_demand
+from aspenfs.features.files.core.locks.keys import lock_key
+from aspenfs.features.files.core.locks.queues import LockQueues
+from aspenfs.features.files.core.locks.tables import LockTables
+from aspenfs.kv.levels import LOCK_DELEGATIONS
+from aspenfs.kv.types import Event
+from aspenfs.vfs.lock_table import Lock, Table
+
+
+class DelegationHolder:
+    def __init__(self, tables: LockTables, queues: LockQueues, is_committed: Callable[[], bool]) -> None:
+        self.volume, self.store, self.session = tables.volume, tables.store, tables.session
+        self.tables, self.losses, self.queues = tables, tables.losses, queues
+        self.delegations, self._is_committed = queues.delegations, is_committed
+
+    def usable_delegation(self, ino: int) -> Lock | None:
+        """Returns the delegation under which a file's locks can change at once, or None."""
+        validity, delegation = self.delegations.open.get(ino, (None, None))
+        is_busy = self.queues.is_changing(ino) or ino in self.losses.forfeited
+        return None if is_busy or validity != self.tables.validity else delegation
+
+    def lock_delegated(self, ino: int, wanted: Lock) -> bool:
+        """Grants a lock at once, if it is free and the file's queue would have nothing to wait for."""
+        delegation = self.usable_delegation(ino)
+        if delegation is None or not self.store.is_current():
+            return False
+        # A further exclusive lock releases nothing, so it need not wait for this node's writes.
+        if not (self._is_committed() or (wanted.is_exclusive and ino in self.volume.fences)):
+            return False
+        request = LockRequest(wanted, waits=False)
+        table = request.made(self.tables.recorded(ino), [])
+        if request.error is not None or not covers(delegation, table):
+            return False
+        self.tables.note(ino, table, self.session.created)
+        self.delegations.note_grant(ino)
+        return True
+
+    def delegation_after(self, rows: lock_rows.LockRows, table: Table, changes: list[LockChange]) -> Table:
+        """Returns the entries of the delegation that this node keeps or takes when `changes` turn `rows` into
+        `table`; none if its locks belong into its row.
+        """
+        own, ino, delegations = self.store.node_id, rows.ino, self.delegations
+        held = rows.delegation(own)
+        if not (held or delegations.watches(ino)):
+            return ()
+        if (
+            any(isinstance(change, DelegationEnd) for change in changes)
+            or is_in_demand((*held, *rows.table, *table))
+            or (held and not delegations.is_open(ino, self.tables.validity))
+        ):
+            return ()
+        before, mine = (tuple(lock for lock in some if lock.host == own) for some in (rows.table, table))
+        if held and covers(held[0], mine):
+            return held
+        # If the outcome stays unknown, the new delegation has the recorded locks. So it must cover those too.
+        is_exclusive = any(lock.is_exclusive for lock in (*held, *before, *mine))
+        taken = delegation_of(own, is_exclusive, self.volume.now())
+        others = tuple(lock for lock in table if lock.host != own)
+        is_possible = (
+            self.store.level >= LOCK_DELEGATIONS and not self.store.alone and self.tables.kept is None
+        )
+        if is_possible and mine and covers(taken[0], mine) and set(before) == set(self.tables.recorded(ino)):
+            return taken if delegations.may_take(ino, others, is_exclusive=is_exclusive) else ()
+        return ()
+
+    def has_delegation_row(self, ino: int) -> bool:
+        row = self.store.get(lock_key(ino, self.store.node_id))
+        return row is not None and lock_rows.has_delegation(row.value)
+
+    def follow_rows(self, ino: int, event: Event) -> None:
+        """Notes other nodes' locks, and gives a delegation back that is recalled, or that this node has
+        without having opened it.
+        """
+        own, host = self.store.node_id, int.from_bytes(event.key[11:19], "big")
+        if self.store.level < LOCK_DELEGATIONS:
+            return
+        with suppress(errors.NotSupported):  # the next request for this file reports it
+            if host != own and self.delegations.watches(ino):
+                values = [record.value for record in (event.record, event.previous) if record is not None]
+                locks = tuple(lock for value in values for lock in lock_rows.unpack(host, value)[1])
+                self.delegations.note_foreign(ino, locks)
+            if self.has_delegation_row(ino):
+                rows = lock_rows.read(self.volume, ino)
+                is_wanted = is_in_demand(rows.table) or not self.delegations.is_open(
+                    ino, self.tables.validity
+                )
+                if is_wanted and rows.sessions.get(own) == self.session.created:
+                    self.queues.enter(ino, LockChange())
+
+    async def give_back(self, ino: int) -> None:
+        """Ends this node's delegation of a file. Returns after the first attempt to commit that. Raises
+        NoQuorum without a session, as before a successor has taken over.
+        """
+        if not self.session.created:
+            raise errors.NoQuorum("this host has no session")
+        await self.queues.do(ino, DelegationEnd())
+
+    def delegated_rows(self) -> list[tuple[int, bytes]]:
+        """Returns each file that this node has a delegation of, with its locks as a row."""
+        return [(ino, lock_rows.pack(0, self.tables.recorded(ino))) for ino in self.delegations.open]
+
+    async def round(self) -> None:
+        """Gives back the delegations that are idle. Call it about twice a second."""
+        for ino in self.delegations.idle():
+            if ino not in self.queues.by_file:
+                self.queues.enter(ino, DelegationEnd())
+
+    async def end_delegations(self) -> None:
+        """Gives back all delegations and takes no more, so that no other node waits for a successor."""
+        self.delegations.end()
+        for over in [
+            self.queues.enter(ino, DelegationEnd()) for ino in {*self.delegations.open, *self.queues.by_file}
+        ]:
+            assert over is not None  # it has just been made
+            await over.wait()

@@ -1,0 +1,48 @@
+"""Tracks the locks that this node has lost with its session, while their processes still rely on them."""
+
+from collections.abc import Callable
+from typing import Any
+
+from aspenfs.features.files.core.locks.ports import LockHost
+from aspenfs.vfs.lock_table import (
+    Lock,
+    Table,
+)
+
+
+class LostLocks:
+    def __init__(self, volume: LockHost) -> None:
+        self.volume = volume
+        # This node's exclusive locks: those that it holds, and lost ones that their owners have not released.
+        self.held: dict[int, Table] = {}
+        self.forfeited: dict[int, Table] = volume.table("files.forfeited locks", decode_table)
+
+    def note_exclusive(self, ino: int, mine: Table) -> None:
+        if held := tuple(lock for lock in mine if lock.is_exclusive):
+            self.held[ino] = held
+        else:
+            self.held.pop(ino, None)
+        self.update_forfeited(ino, tuple)
+
+    def update_forfeited(self, ino: int, change: Callable[[Table], Table]) -> None:
+        if ino in self.forfeited:
+            self.set_forfeited(ino, change(self.forfeited[ino]))
+
+    def set_forfeited(self, ino: int, table: Table) -> None:
+        """Records the lost locks on a file that their owners have not released yet.
+
+        While a process relies on a lost lock, it or its children may write through any descriptor, as under
+        flock(1). So this node refuses all writes to the file, except under a new exclusive lock.
+        """
+        if table:
+            self.forfeited[ino] = table
+        else:
+            self.forfeited.pop(ino, None)
+        if table and ino not in self.held:
+            self.volume.forfeited.add(ino)
+        else:
+            self.volume.forfeited.discard(ino)
+
+
+def decode_table(locks: Any) -> Table:
+    return tuple(map(Lock._make, locks))

@@ -1,0 +1,176 @@
+"""Commits the changes of each file's locks, in order.
+
+Changes to one file's locks are serialised: each waits in the file's queue until earlier ones are committed,
+and shares a transaction with other waiting changes. So processes of one node never compete in the store, and
+a request after a close finds the lock free. This node's writes to the file are committed before a change is
+proposed, so the next holder of the lock reads them. Under a delegation (`delegations.py`) a change waits for
+the same, but is made in memory.
+
+Only the queue's task proposes. A waiting caller may be interrupted at any time; a further change then undoes
+its request.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core.locks import rows as lock_rows
+from aspenfs.features.files.core.locks.changes import LockChange, LockRequest
+from aspenfs.features.files.core.locks.delegations import LockDelegations
+from aspenfs.features.files.core.locks.ports import TRANSIENT
+from aspenfs.features.files.core.locks.tables import LockTables
+from aspenfs.kv.retry import Retry
+from aspenfs.kv.types import Compare
+from aspenfs.kv.watch import Signal
+from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.vfs.lock_table import Table, with_waiters_granted
+
+_AGAIN_PAUSES: Final = 100  # before a failed change is retried
+
+
+class LockQueues:
+    def __init__(
+        self,
+        tables: LockTables,
+        delegations: LockDelegations,
+        written: Callable[[int], Awaitable[object]],
+        delegation_after: Callable[[lock_rows.LockRows, Table, list[LockChange]], Table],
+    ) -> None:
+        self.volume, self.store, self.session = tables.volume, tables.store, tables.session
+        self.tables, self.delegations = tables, delegations
+        self._written, self._delegation_after = written, delegation_after
+        self.by_file: dict[int, list[LockChange]] = {}
+        self.in_doubt: set[int] = set()  # files whose last transaction failed, but may still commit
+
+    def is_changing(self, ino: int) -> bool:
+        """Whether a change of the file's locks is queued, or has an unknown outcome."""
+        return ino in self.by_file or ino in self.in_doubt
+
+    def foreseen(self, ino: int, table: Table) -> Table:
+        """Returns the table without the locks whose release is queued."""
+        for change in self.by_file.get(ino, ()):
+            table = change.foreseen(table)
+        return table
+
+    def enter(self, ino: int, change: LockChange) -> Signal | None:
+        """Queues a change. The signal is set after the first attempt to commit it."""
+        tasks = self.volume.tasks
+        assert tasks is not None  # only `do` works without tasks
+        change.over = change.over or tasks.event()
+        if ino in self.by_file:
+            self.by_file[ino].append(change)
+        else:
+            self.by_file[ino] = [change]
+            tasks.spawn(partial(self._run, ino))
+        return change.over
+
+    async def do(self, ino: int, change: LockChange) -> None:
+        """Queues a change and waits for the first attempt to commit it."""
+        tasks = self.volume.tasks
+        if ino in self.by_file or (tasks is not None and not self.store.alone):
+            over = self.enter(ino, change)
+            assert over is not None  # it has just been made
+            await over.wait()
+            return
+        self.by_file[ino] = [change]
+        try:
+            await self._turn(ino)  # on a node alone, its transaction suspends only on a full disk
+        finally:
+            if not self.by_file[ino]:
+                del self.by_file[ino]
+            elif tasks is not None:
+                tasks.spawn(partial(self._run, ino))
+
+    async def _run(self, ino: int) -> None:
+        tasks = self.volume.tasks
+        assert tasks is not None  # this is one of them
+        try:
+            while self.by_file[ino]:
+                if not await self._turn(ino):
+                    for _ in range(_AGAIN_PAUSES):
+                        await tasks.pause()
+            del self.by_file[ino]
+        except Exception:
+            tasks.spawn(partial(self._run, ino))  # for the changes that were queued since
+            raise
+
+    async def _turn(self, ino: int) -> bool:
+        """Commits the queued changes of a file. Returns False if some must be retried. Cancellation leaves
+        the queue unchanged.
+        """
+        queue = self.by_file[ino]
+        some = list(queue)
+        try:
+            await self._written(ino)
+            if ino in self.volume.fences or self.volume.is_under_way(ino):
+                # All work, since a lock may protect other files. A loss is reported to descriptors, not here.
+                await self.store.ahead.drain()
+            if ino in self.delegations.open and any(isinstance(change, LockRequest) for change in some):
+                await self.store.barrier()  # in place of the commit, it shows that the session still exists
+            await self._commit(ino, some)
+        except errors.AspenError as error:
+            return _end(queue, some, error)
+        except Exception as error:
+            _end(queue, some, errors.NoLocks(f"unexpected error: {error!r}"))
+            raise
+        return _end(queue, some, None)
+
+    async def _commit(self, ino: int, changes: list[LockChange]) -> None:
+        """Commits the changes in one transaction. A refusal is based on the local state, which may lag."""
+        own = self.store.node_id
+        if ino in self.in_doubt:
+            # A node's proposals apply in order, so after this one the table shows the earlier one's outcome.
+            await self.volume.txn([], [])
+            self.in_doubt.remove(ino)
+        retry = Retry()
+        while retry.attempt():
+            session, conditions = self.session.created, list[Compare]()
+            rows = self.tables.rows(ino)
+            table = rows.table
+            for change in changes:
+                table = change.made(table, conditions)
+            table = with_waiters_granted(table)
+            stored, delegation = table, self._delegation_after(rows, table, changes)
+            validity = self.tables.validity  # before the proposal, which decides only the earlier ones
+            if delegation:
+                stored = (*(lock for lock in table if lock.host != own), *delegation)
+            elif rows.delegation(own) or ino in self.delegations.open:
+                self.delegations.close(ino)
+            operations = rows.operations(stored, own, session)
+            if self.tables.kept is not None and self.store.alone:
+                self.tables.keep(ino, table)
+                return
+            self.tables.all_kept = False
+            if operations:
+                if not session:
+                    raise errors.NoQuorum("this host has no session")
+                compares = [self.session.is_ours, *rows.compares(), *conditions]
+                try:
+                    if not (await self.volume.txn(compares[:TXN_OPS_MAX], operations)).succeeded:
+                        continue
+                except errors.ClusterError:
+                    self.in_doubt.add(ino)
+                    raise
+            if self.tables.kept is not None:
+                self.tables.kept.pop(ino, None)  # it is in rows now
+            if delegation:
+                self.delegations.taken += ino not in self.delegations.open
+                self.delegations.open[ino] = validity, delegation[0]
+            self.tables.note(ino, table, session)
+            return
+
+
+def _end(queue: list[LockChange], some: list[LockChange], failure: errors.AspenError | None) -> bool:
+    """Removes the attempted changes `some` from the front of a queue and wakes their callers. Returns False
+    if retries or undos were queued in their place.
+    """
+    left = list[LockChange]()
+    if failure is not None:
+        left = [rest for change in some if (rest := change.failed(failure)) is not None]
+        if not isinstance(failure, TRANSIENT):
+            left.clear()
+    queue[: len(some)] = left
+    for change in some:
+        change.end()
+    return not left

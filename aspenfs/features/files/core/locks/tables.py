@@ -1,0 +1,168 @@
+"""The lock table of each file as this node sees it: from the rows, or from memory on a node that has been
+alone since the mount and under a delegation.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from aspenfs.features.files.core.locks import rows as lock_rows
+from aspenfs.features.files.core.locks.changes import LockRequest
+from aspenfs.features.files.core.locks.delegations import Validity, is_delegation
+from aspenfs.features.files.core.locks.keys import kept_locks_key
+from aspenfs.features.files.core.locks.losses import LostLocks, decode_table
+from aspenfs.features.files.core.locks.ports import (
+    LockHost,
+    LockSession,
+)
+from aspenfs.kv.levels import SHARED_LOCKS
+from aspenfs.kv.types import delete, put
+from aspenfs.vfs.lock_table import Lock, Table, is_request, with_waiters_granted
+
+
+class LockTables:
+    def __init__(self, volume: LockHost, session: LockSession, losses: LostLocks) -> None:
+        self.volume, self.store, self.session, self.losses = volume, volume.store, session, losses
+        self.waiting: dict[int, list[LockRequest]] = {}
+        # The locks of each file, while this node has been alone since the mount. None: they are in rows.
+        self.kept: dict[int, Table] | None = None
+        self.all_kept = False  # nothing is in rows
+        self.facts = volume.table("files.locks")
+        # For a successor, by file: its fence, whether its locks are kept in memory, and this node's locks.
+        # Under a delegation these are the only copy.
+        self.records: dict[int, tuple[int, bool, Table]] = volume.table("files.held locks", _decode_record)
+
+    @property
+    def alone(self) -> bool:
+        """Whether only this node's locks count: it is a single node, or the cluster does not share
+        locks yet.
+        """
+        return self.store.alone or self.store.level < SHARED_LOCKS
+
+    @property
+    def validity(self) -> Validity:
+        return self.session.created, self.store.abandoned_total
+
+    def rows(self, ino: int) -> lock_rows.LockRows:
+        """Returns a file's lock rows. If this node's locks are in memory, `table` has those instead of the
+        stored ones or its delegation.
+        """
+        rows = lock_rows.read(self.volume, ino, alone=self.alone)
+        if self.kept is not None and ino in self.kept:
+            return rows._replace(table=self.kept[ino])
+        if rows.delegation(own := self.store.node_id):
+            others = (lock for lock in rows.table if lock.host != own)
+            return rows._replace(table=(*others, *self.recorded(ino)))
+        return rows
+
+    def files(self, *, waited_for: bool = False) -> set[int]:
+        return {*lock_rows.files(self.volume, waited_for=waited_for), *(self.kept or ())}
+
+    def table(self, ino: int) -> Table:
+        return (self.kept or {}).get(ino, ())
+
+    def recorded(self, ino: int) -> Table:
+        """Returns the locks that this node holds on a file, as of its last change."""
+        record = self.records.get(ino)
+        return () if record is None else record[2]
+
+    def all(self, answers: Mapping[tuple[int, int], Table] | None = None) -> Iterator[tuple[int, Lock]]:
+        """Yields all held and waiting locks with their inodes, each file's in order of arrival. Another
+        node's delegation is replaced by its `answers` (`ask_holders`), or else yielded as one lock.
+        """
+        for ino in sorted(self.files()):
+            locks = list[Lock]()
+            for lock in self.rows(ino).table:
+                if not is_delegation(lock):
+                    locks.append(lock)
+                elif not lock.is_flock:
+                    locks += (answers or {}).get((ino, lock.host), (lock,))
+            for lock in sorted(locks, key=lambda lock: (lock.ticket, lock.since)):
+                yield ino, lock
+
+    def keep(self, ino: int, table: Table) -> None:
+        """Stores the locks of a file in memory."""
+        assert self.kept is not None
+        table = with_waiters_granted(table)
+        if table:
+            self.kept[ino] = table
+        else:
+            self.kept.pop(ino, None)
+        self.note(ino, table, self.session.created)
+
+    def note(self, ino: int, table: Table, session: int) -> None:
+        """Sets or removes the file's fence for its new table, and wakes granted requests."""
+        if any(lock.host == self.store.node_id for lock in table):
+            self.volume.fences[ino] = session
+        else:
+            self.volume.fences.pop(ino, None)
+        self.note_held(ino, table)
+        self.wake_granted(ino)
+
+    def note_held(self, ino: int, table: Table) -> None:
+        own = self.store.node_id
+        mine = tuple(lock for lock in table if lock.host == own and not lock.ticket)
+        if mine:
+            is_kept = self.kept is not None and ino in self.kept
+            self.records[ino] = self.volume.fences.get(ino, self.session.created), is_kept, mine
+        else:
+            self.records.pop(ino, None)
+        self.losses.note_exclusive(ino, mine)
+
+    def wake_granted(self, ino: int) -> None:
+        """Wakes this node's requests that are no longer waiting in the file's table, and those that wait for
+        the end of delegations.
+        """
+        if ino in self.waiting:
+            by_ticket = {lock.ticket: lock for lock in self.rows(ino).table}
+            for request in self.waiting[ino]:
+                lock = by_ticket.get(request.wanted.ticket)
+                is_over = lock is None or not is_request(lock, request.wanted)
+                if (is_over or request.awaits_delegations) and request.over is not None:
+                    request.over.set()
+
+    async def begin(self, *, by_kernel: bool) -> None:
+        """Records for present and future members where this node keeps its locks. Call it before the mount.
+        `by_kernel` means that the kernel handles them itself.
+        """
+        if by_kernel:
+            await self.declare(lock_rows.BY_KERNEL)
+        elif self.kept is not None:  # as the previous daemon has declared
+            return
+        elif self.store.alone and self.session.created and "kept" not in self.facts:
+            await self.declare(lock_rows.in_memory(self.session.created))
+            self.kept, self.all_kept = {}, True
+        else:
+            await self.declare(None)
+        self.facts["kept"] = self.kept is not None
+
+    def take_over(self, still_held: Callable[[Table], Table]) -> list[int]:
+        """Adopts the records of the previous daemon. Returns the files in which this node has a row."""
+        own, stored = self.store.node_id, list(lock_rows.files(self.volume))
+        if self.facts.setdefault("kept", False):
+            self.kept = {}
+        for ino, (fence, is_kept, locks) in list(self.records.items()):
+            table = still_held(locks)
+            if table and is_kept and self.kept is not None:
+                self.kept[ino] = table
+            self.note(ino, table, fence)
+        for ino, table in list(self.losses.forfeited.items()):
+            self.losses.set_forfeited(ino, still_held(table))
+        in_rows = [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]
+        self.all_kept = self.kept is not None and self.store.alone and not in_rows
+        return in_rows
+
+    async def use_rows(self) -> None:
+        if self.kept is not None:
+            self.kept, self.facts["kept"] = None, False  # first: from now on no lock is kept in memory
+        await self.declare(None)
+
+    async def declare(self, value: bytes | None) -> None:
+        key = kept_locks_key(self.store.node_id)
+        row = self.store.get(key)
+        if value != (None if row is None else row.value):
+            await self.volume.txn([], [delete(key) if value is None else put(key, value)])
+
+
+def _decode_record(record: Any) -> tuple[int, bool, Table]:
+    fence, is_kept, locks = record
+    return fence, is_kept, decode_table(locks)

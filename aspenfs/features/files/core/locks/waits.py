@@ -1,0 +1,149 @@
+"""What a request may wait for: this node's session, the recall of other nodes' delegations, and its grant.
+A request that would wait for itself is refused here.
+"""
+
+from functools import partial
+from operator import itemgetter
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core.locks import rows as lock_rows
+from aspenfs.features.files.core.locks.changes import DeadlockCheck, LockChange, LockRequest
+from aspenfs.features.files.core.locks.delegations import holders_to_recall, is_delegation, with_recalls
+from aspenfs.features.files.core.locks.keys import lock_key
+from aspenfs.features.files.core.locks.ports import DONE, FAILED, LIST_LOCKS, RECALL_LOCKS, TRANSIENT
+from aspenfs.features.files.core.locks.queues import LockQueues
+from aspenfs.features.files.core.locks.tables import LockTables
+from aspenfs.kv.levels import LOCK_DELEGATIONS, SHARED_LOCKS
+from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.vfs.lock_table import Lock, Table, deadlock_cycle, is_request
+
+_POLL_S: Final = 0.02  # for the end of a delegation whose holder does not answer
+
+
+class LockWaits:
+    def __init__(self, tables: LockTables, queues: LockQueues) -> None:
+        self.volume, self.store, self.session = tables.volume, tables.store, tables.session
+        self.tables, self.queues = tables, queues
+
+    async def ready(self, *, waits: bool) -> int:
+        """Waits until this node can take locks, and returns its session. Raises NoLocks if it is cut off, or
+        if another node's locks are not in rows.
+        """
+        tasks, session = self.volume.tasks, self.session
+        until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
+        while not session.created or self._is_rising():
+            if tasks is None or (not waits and self.volume.monotonic_ns() > until):
+                raise errors.NoLocks("this host is not in touch with the others")
+            try:
+                if session.created:
+                    await self.store.require_level(SHARED_LOCKS)
+                else:
+                    await tasks.pause()
+            except errors.UpgradeNeeded:
+                break  # until then each node has locks of its own
+            except errors.NoQuorum:
+                continue
+        while not self.tables.alone and (elsewhere := list(lock_rows.nodes_with_private_locks(self.volume))):
+            host, for_ever = max(elsewhere, key=itemgetter(1))
+            if for_ever:
+                raise errors.NoLocks(f"node {host} keeps its locks for itself until it is mounted again")
+            if tasks is None or (not waits and self.volume.monotonic_ns() > until):
+                raise errors.NoLocks(f"node {host} has not told its locks yet")
+            await tasks.pause()
+        return session.created
+
+    def _is_rising(self) -> bool:
+        """Whether the cluster has yet to reach the feature level of shared locks. It soon will, unless a
+        member runs an older release.
+        """
+        return self.store.level < SHARED_LOCKS and not self.store.is_only_member
+
+    async def granted(self, ino: int, request: LockRequest, session: int) -> bool:
+        """Waits until a queued request is granted. Returns False if the session ends first. Raises
+        WouldDeadlock if the request is part of a deadlock.
+        """
+        assert self.volume.tasks is not None  # without tasks no holder could release it
+        self.tables.waiting.setdefault(ino, []).append(request)
+        try:
+            # Until the delegations have ended, the rows lack locks through which the request may deadlock.
+            while self._waits_for_delegations(ino, request):
+                request.over, request.awaits_delegations = self.volume.tasks.event(), True
+                await request.over.wait()
+            request.over, request.awaits_delegations = self.volume.tasks.event(), False
+            circle = partial(self._deadlock_compares, request.wanted)
+            if not request.wanted.is_flock and circle():
+                victim = DeadlockCheck(request, circle)
+                await self.queues.do(ino, victim)
+                if victim.found:
+                    request.error = errors.WouldDeadlock("it would wait for itself")
+                    raise request.error
+            self.tables.wake_granted(ino)
+            await request.over.wait()
+        finally:
+            self.tables.waiting[ino].remove(request)
+            if not self.tables.waiting[ino]:
+                del self.tables.waiting[ino]
+        return self.session.created == session
+
+    def _deadlock_compares(self, request: Lock) -> list[Compare]:
+        """Returns compares that hold while `request` is part of a deadlock; empty if it is not."""
+        tables = {ino: self.tables.rows(ino).table for ino in self.tables.files(waited_for=True)}
+        if not any(request in table for table in tables.values()):
+            return []
+        compares = []
+        for lock in deadlock_cycle(request, list(tables.values())):
+            key = lock_key(next(ino for ino, table in tables.items() if lock in table), lock.host)
+            row = self.store.get(key)
+            revision = 0 if row is None else row.mod_revision  # none yet: it is kept in memory
+            compares.append(compare_mod_revision(key, EQUAL, revision))
+        return compares
+
+    def _waits_for_delegations(self, ino: int, request: LockRequest) -> bool:
+        """Whether a queued fcntl(2) request is still waiting, in a file with delegations. Its row is their
+        recall.
+        """
+        if request.wanted.is_flock or self.store.level < LOCK_DELEGATIONS:
+            return False
+        table = self.tables.rows(ino).table
+        return any(map(is_delegation, table)) and any(is_request(lock, request.wanted) for lock in table)
+
+    async def recall(self, ino: int, wanted: Lock, until_ns: int) -> None:
+        """Returns when the local state shows whether a process's lock conflicts with `wanted`, because no
+        delegation hides that any more. Raises NoLocks at `until_ns`, or if this node is cut off.
+
+        There is no force, because the holder's processes may have locks. They end with its session.
+        """
+        tasks, asked = self.volume.tasks, set[int]()
+        while holders := holders_to_recall(
+            table := self.queues.foreseen(ino, self.tables.rows(ino).table), wanted
+        ):
+            if tasks is None or self.volume.monotonic_ns() > until_ns:
+                raise errors.NoLocks(f"node {holders[0]} does not tell its locks on inode {ino}")
+            if unasked := [host for host in holders if host not in asked]:
+                for host in unasked:
+                    asked.add(host)
+                    if await self.volume.ask_holder(host, RECALL_LOCKS, ino) != DONE:
+                        asked.update(unasked)  # the flag reaches the others sooner
+                        break
+            else:
+                if with_recalls(table, wanted) != table:
+                    self.queues.enter(ino, LockChange(partial(with_recalls, wanted=wanted)))
+                await tasks.wait(tasks.event(), _POLL_S)
+            try:
+                await self.store.barrier()
+            except TRANSIENT as error:
+                raise errors.NoLocks(f"this host can not agree with the others: {error}") from None
+
+    async def ask_holders(self) -> dict[tuple[int, int], Table]:
+        """Returns the locks under other nodes' delegations, by file and node, for `all`. It recalls nothing,
+        and leaves out the nodes that do not answer.
+        """
+        own, found = self.store.node_id, dict[tuple[int, int], Table]()
+        tables = (self.tables.rows(ino).table for ino in self.tables.files())
+        for host in sorted({lock.host for table in tables for lock in table if is_delegation(lock)} - {own}):
+            answer = await self.volume.ask_holder(host, LIST_LOCKS, None)
+            if answer != FAILED:
+                found.update({(ino, host): lock_rows.unpack(host, row)[1] for ino, row in answer})
+        return found
