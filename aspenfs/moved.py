@@ -19,7 +19,7 @@ _DIRECTORY = os.path.dirname(__file__)
 # The modules of the table that still exist. Only they get a `__getattr__`, which slows each access down.
 KEPT = {
     "cli.aspen", "cli.backup", "cli.completion", "cli.install_system", "cli.mount", "cli.remount",
-    "cluster.raft", "daemon.tasks", "features.files.core.delegations.recalls",
+    "cluster.raft", "daemon.mount_options", "daemon.tasks", "features.files.core.delegations.recalls",
     "features.forge.cli.gitea_import.source", "features.secrets.cli.secrets", "features.secrets.core.pki.pem",
     "features.secrets.core.router", "features.secrets.core.unsealed", "features.secrets.feature",
     "features.secrets.tree.plain_keys", "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw",

@@ -137,6 +137,6 @@ class KeptMount:
                 f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
-        for path in filter(None, (options.http_cert, options.http_key, options.etcd_cert, options.etcd_key)):
+        for path in options.files(only_tls=True):
             if Path(os.path.realpath(path)).is_relative_to(options.mountpoint):
                 raise errors.InvalidArgument(f"{path} is inside the mount, where no starting daemon can read")

@@ -71,9 +71,7 @@ def _needed_paths(options: MountOptions) -> Iterator[str]:
 
     These are the state directory, and files named in options that are not on the root file system.
     """
-    tls = options.http_cert, options.http_key, options.etcd_cert, options.etcd_key
-    files = filter(None, (options.unseal, *tls, options.hooks))
-    for path in (options.state_dir, *files):
+    for path in (options.state_dir, *options.files()):
         if Path(path).is_relative_to(options.mountpoint):
             continue
         for form in (path, os.path.realpath(path)):

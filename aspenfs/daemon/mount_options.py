@@ -1,6 +1,6 @@
 """Parses the arguments of a mount: NAME[:/subtree] and the options after -o.
 
-Every option of `mount.aspen` is defined here, with its meaning and default. `cli/mount.py` checks whether the
+The options of `mount.aspen` are defined here and in the features' records. `cli/mount.py` checks whether the
 host can honour them, and `node.py` applies them.
 
 An unknown option is an error, because a mistyped `nosuid` must never mount with suid. If an option is
@@ -19,9 +19,11 @@ import os
 import pwd
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Literal, Self, get_args
+from typing import TYPE_CHECKING, Any, Literal, Self, get_args
 
 from aspenfs import errors
+from aspenfs.features import records
+from aspenfs.features.options import absolute_path, address, check_tls
 from aspenfs.host.paths import StateDirectory, client_directory, state_directory
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 
@@ -34,17 +36,21 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
 PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
-REMEMBERED = (
-    "metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes",
-    "etcd", "etcd_cert", "etcd_key",
-)  # fmt: skip
+_OF_FEATURES = {option.name: option for record in records() for option in record.options}
+REMEMBERED = ("metrics", "http", "http_cert", "http_key", "upload", "cache_bytes", *_OF_FEATURES)
+_WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
 _FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
-HOOKS_FILE = "/etc/aspenfs/hooks.toml"
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
+
+if TYPE_CHECKING:
+    _FeatureFields = object
+else:  # fields beside the others, because keepers and daemons of all releases exchange them so
+    _FIELDS = [(name, str | None, option.default) for name, option in _OF_FEATURES.items()]
+    _FeatureFields = dataclasses.make_dataclass("_FeatureFields", _FIELDS, frozen=True, kw_only=True)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class MountOptions:
+class MountOptions(_FeatureFields):
     """The settings of one mount. There is no `default_permissions`, because the kernel always
     checks modes.
     """
@@ -76,11 +82,6 @@ class MountOptions:
     http: str | None = None  # HOST:PORT of the HTTP address
     http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
     http_key: str | None = None  # and of the certificate's key
-    etcd: str | None = None  # HOST:PORT at which etcd's API is served
-    etcd_cert: str | None = None  # as for http; with it, clients need a token
-    etcd_key: str | None = None
-    unseal: str | None = None  # file with the key material that unseals the secrets at startup
-    hooks: str = HOOKS_FILE  # what hooks may do on this host
     upload: Literal["behind", "through"] | None = None  # with an object store; None: the cluster's setting
     cache_bytes: int | None = None  # likewise
     log_level: LogLevel = "info"
@@ -103,6 +104,15 @@ class MountOptions:
         """The fields of `fuse.operations.AttributeOverrides`."""
         names = "uid", "gid", "attr_timeout_s", "entry_timeout_s", "sync"
         return {name: getattr(self, name) for name in names} | {"umask": self.umask or 0}
+
+    @property
+    def of_features(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in _OF_FEATURES}
+
+    def files(self, *, only_tls: bool = False) -> list[str]:
+        """Returns the files that the remembered options name."""
+        names = [name for name in REMEMBERED if _VALUES[name][1] is absolute_path and getattr(self, name)]
+        return [getattr(self, name) for name in names if not only_tls or name.rpartition("_")[0] in _WITH_TLS]
 
     def at(self, mountpoint: str) -> Self:
         """Returns a copy with the given, resolved mountpoint."""
@@ -169,8 +179,9 @@ def parse_mount(
             **given_options([join_options(kept)]),
             **given,
         }
-        _check_tls("http", values, "other hosts would send their tokens in clear")
-        _check_tls("etcd", values, "other hosts could read and change all keys")
+        check_tls("http", values, "other hosts would send their tokens in clear")
+        for option in _OF_FEATURES.values():
+            option.check(values)
     except errors.InvalidArgument as error:
         if not kept:
             raise
@@ -249,7 +260,7 @@ def _inherited(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
     replaced = {_key(word) for word in words}
     if "noacl" in replaced:
         replaced.add("acl")
-    for name in ("http", "etcd"):
+    for name in _WITH_TLS:
         if {f"{name}=", f"{name}_cert=", f"{name}_key="} & {*words}:
             replaced |= {f"{name}_cert", f"{name}_key"}
     return [word for word in last_words if is_remembered(word) and _key(word) not in replaced]
@@ -298,7 +309,7 @@ def given_options(option_lists: Iterable[str], *, sloppy: bool = False) -> dict[
             if key in _WINNING:
                 barred.add(field)
         elif key in REMEMBERED and has_value and not text:
-            values[key] = HOOKS_FILE if key == "hooks" else None
+            values[key] = _OF_FEATURES[key].default if key in _OF_FEATURES else None
         elif key in _VALUES:
             if not text:
                 raise errors.InvalidArgument(f"option {key} needs a value: {key}=…")
@@ -421,23 +432,6 @@ def _id(key: str, text: str, by_name: Callable[[str], int]) -> int:
         raise errors.InvalidArgument(f"option {key}: this machine knows no {text!r}") from None
 
 
-def _absolute(key: str, text: str) -> str:
-    if not os.path.isabs(text):
-        raise errors.InvalidArgument(f"option {key} is an absolute path; not {text!r}")
-    return os.path.normpath(text)
-
-
-def _address(key: str, text: str) -> str:
-    from aspenfs.cluster.peers import addresses  # imported late: it loads trio, which most mounts do not need
-
-    try:
-        if key not in ("listen", "advertise"):
-            return str(addresses.parse_tcp(text, listen=True))
-        return str(addresses.parse(text, listen=key == "listen", own=True))
-    except errors.InvalidArgument as error:
-        raise errors.InvalidArgument(f"option {key}: {error}") from None
-
-
 def _metrics(key: str, text: str) -> str:
     from aspenfs.web import metrics_endpoint  # imported late: it loads trio
 
@@ -450,31 +444,7 @@ def _metrics(key: str, text: str) -> str:
 def _http(key: str, text: str) -> str:
     if not re.search(r"(^[^:]+|\]):\d+$", text):
         raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:8200; not {text!r}")
-    return _address(key, text)
-
-
-def _etcd(key: str, text: str) -> str:
-    if not re.search(r"(^[^:]+|\]):0*[1-9]\d*$", text):
-        raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:2379; not {text!r}")
-    return _address(key, text)
-
-
-def _check_tls(name: str, values: Mapping[str, Any], danger: str) -> None:
-    """Raises InvalidArgument unless the options NAME, NAME_cert and NAME_key form a valid combination."""
-    where, certificate, key = values.get(name), values.get(f"{name}_cert"), values.get(f"{name}_key")
-    if (certificate is None) != (key is None):
-        raise errors.InvalidArgument(f"options {name}_cert and {name}_key belong together: give both")
-    if certificate is not None:
-        if where is None:
-            raise errors.InvalidArgument(f"option {name}_cert needs an address: {name}=HOST:PORT")
-    elif where is not None:
-        from aspenfs.cluster.peers import addresses  # imported late: it loads trio
-
-        if not addresses.parse(where, listen=True).is_loopback:
-            raise errors.InvalidArgument(
-                f"option {name}={where}: {danger}; give {name}_cert= and {name}_key= too, "
-                "or a loopback address"
-            )
+    return address(key, text)
 
 
 def _plain(key: str, text: str) -> str:
@@ -525,23 +495,19 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "entry_timeout": ("entry_timeout_s", _seconds),
     "pause_max": ("pause_max_s", _pause_seconds),
     "spin_us": ("spin_us", _microseconds),
-    "state_dir": ("state_dir", _absolute),
-    "client": ("client", _absolute),
+    "state_dir": ("state_dir", absolute_path),
+    "client": ("client", absolute_path),
     "log_level": ("log_level", _choice(get_args(LogLevel))),
     "fsname": ("fsname", _plain),
-    "listen": ("listen", _address),
-    "advertise": ("advertise", _address),
+    "listen": ("listen", address),
+    "advertise": ("advertise", address),
     "metrics": ("metrics", _metrics),
     "http": ("http", _http),
-    "http_cert": ("http_cert", _absolute),
-    "http_key": ("http_key", _absolute),
-    "etcd": ("etcd", _etcd),
-    "etcd_cert": ("etcd_cert", _absolute),
-    "etcd_key": ("etcd_key", _absolute),
-    "unseal": ("unseal", _absolute),
-    "hooks": ("hooks", _absolute),
+    "http_cert": ("http_cert", absolute_path),
+    "http_key": ("http_key", absolute_path),
     "upload": ("upload", _choice(("behind", "through"))),
     "cache_bytes": ("cache_bytes", _cache_bytes),
+    **{name: (name, option.read) for name, option in _OF_FEATURES.items()},
 }
 _LISTS = frozenset({"advertise"})  # repeatable: all values count, not just the last
 

@@ -95,7 +95,7 @@ def main() -> int:
         if takeover is not None:
             takeover.serving(directory, lock.fileno(), connection)
             is_kept = True
-        if options.unseal is not None:
+        if options.of_features.get("unseal"):
             notify("STATUS=waiting for a majority, to open the secrets")
 
     def ready(message: ReadinessReport) -> None:

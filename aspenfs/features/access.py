@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
+from aspenfs.features.options import MountOption
 from aspenfs.features.record import Feature, Monitor, Startup
 
 if TYPE_CHECKING:
@@ -128,7 +129,8 @@ def _startup(resources: Resources, core: AccessCore) -> Startup | None:
     from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
     from aspenfs.features.secrets.service.keyholder.handover import SecretsStartup
 
-    unseal = None if resources.unseal is None else AutoUnseal(core, resources.store, resources.unseal)
+    file = resources.options.get("unseal")
+    unseal = None if file is None else AutoUnseal(core, resources.store, file)
     return SecretsStartup(core.seal, unseal)
 
 
@@ -136,7 +138,7 @@ async def _begin(resources: Resources, core: AccessCore) -> None:
     from aspenfs.features.secrets.service.keyholder.handover import take_over
 
     if resources.succession is not None:
-        await take_over(core, resources.succession, resources.unseal)
+        await take_over(core, resources.succession, resources.options.get("unseal"))
 
 
 async def _hand_over(resources: Resources, core: AccessCore) -> None:
@@ -188,6 +190,7 @@ async def _wants_certificates(core: AccessCore) -> bool:
 
 FEATURE: Final = Feature(
     name="access",
+    options=(MountOption("unseal"),),  # the file with the key material that unseals at the start
     make_service=_make,
     commands={
         "identity": (

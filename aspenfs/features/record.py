@@ -12,6 +12,7 @@ if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay qui
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.check import ChunksOf, Problem
+    from aspenfs.features.options import MountOption
     from aspenfs.features.resources import Resources
     from aspenfs.host.problem import ClusterProblem
     from aspenfs.kv.state import Scannable
@@ -60,6 +61,7 @@ class Feature:
     `essential`: prefixes of the keys that are written on a full disk too, because other nodes wait for them
     before they can delete.
 
+    `options`: its mount options; `Resources.options` has their values.
     `commands`: sub-commands of `aspen`, as in `cli/aspen.py`: name -> (module, attribute, short help).
     `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
     `fallback_route`: is tried after the routes of all features.
@@ -76,6 +78,7 @@ class Feature:
 
     name: str
     requires: Sequence[str] = ()
+    options: Sequence[MountOption] = ()
     make: Callable[[Resources], Tree] | None = None
     make_service: Callable[[Resources], object] | None = None
     chunks: Mapping[bytes, ChunksOf] = field(default_factory=dict)

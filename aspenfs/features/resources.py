@@ -8,7 +8,6 @@ from typing import Any, Protocol, TypeVar
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.features.files.core.volume import Volume
 from aspenfs.host.local_user import MountView
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks, Succession
@@ -35,7 +34,7 @@ class Resources:
 
     store: Store
     chunks: RefcountedChunks
-    volume: Volume  # of files/
+    volume: Any  # the `Volume`, for files/ itself and for trees written for 0.2.0
     clock: Clock
     status: Callable[[], Mapping[str, Any]]  # see status/tree/tree.py
     usage: Callable[[], Usage]  # of the disk under the state directory
@@ -56,15 +55,18 @@ class Resources:
     clients: ClientPort | None = None
     filesystem: FileSystem | None = None  # the whole mount, for a feature that serves its trees to clients
     succession: Succession | None = None  # None: the mount has no keeper
-    unseal: str | None = None  # file with what opens the secrets at the start
-    etcd: str | None = None  # HOST:PORT at which etcd's API is served
-    etcd_tls: Sequence[str] = ()  # the files of its certificate and key; with them it requires tokens
-    hooks_file: str = ""  # says what hooks may do on this host
+    options: Mapping[str, Any] = field(default_factory=dict)  # the values of `Feature.options`, by name
     cluster: str = ""  # its name, a slash, and its id in hex
     release: str = ""  # that this node runs
     # Leader and members, as this node sees them.
     view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {})
     users: MountView | None = None  # None: other users get no socket
+
+    # For features written for 0.3.0; use `options`.
+    unseal = property(lambda self: self.options.get("unseal"))
+    etcd = property(lambda self: self.options.get("etcd"))
+    etcd_tls = property(lambda self: tuple(filter(None, map(self.options.get, ("etcd_cert", "etcd_key")))))
+    hooks_file = property(lambda self: self.options.get("hooks", ""))
 
     def part(self, kind: type[T]) -> T:
         """Returns the tree or service of a required feature, by its class. Raises LookupError."""

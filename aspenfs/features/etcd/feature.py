@@ -4,9 +4,13 @@ part.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from aspenfs import errors
+from aspenfs.features.options import MountOption, address, check_tls
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
@@ -15,13 +19,22 @@ if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.host.problem import ClusterProblem
 
+_WITHOUT_TLS: Final = "other hosts could read and change all keys"
+
+
+def _read_address(key: str, text: str) -> str:
+    if not re.search(r"(^[^:]+|\]):0*[1-9]\d*$", text):
+        raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:2379; not {text!r}")
+    return address(key, text)
+
 
 def _make(resources: Resources) -> EtcdSupervisor | None:
-    if resources.etcd is None:
+    where, *tls = (resources.options.get(name) for name in ("etcd", "etcd_cert", "etcd_key"))
+    if where is None:
         return None
     from aspenfs.features.etcd.service.supervisor import EtcdSupervisor
 
-    return EtcdSupervisor(resources.etcd, resources.etcd_tls, resources.directory)
+    return EtcdSupervisor(where, tuple(filter(None, tls)), resources.directory)
 
 
 def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping[str, Command]:
@@ -50,6 +63,11 @@ def _problems(supervisor: EtcdSupervisor | None) -> Sequence[ClusterProblem]:
 FEATURE: Final = Feature(
     name="etcd",
     requires=("kv", "access", "secrets"),
+    options=(
+        MountOption("etcd", _read_address, check=partial(check_tls, "etcd", danger=_WITHOUT_TLS)),
+        MountOption("etcd_cert"),  # with it, clients need a token
+        MountOption("etcd_key"),
+    ),
     make_service=_make,
     control=_control,
     begin=_begin,

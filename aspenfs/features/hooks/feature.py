@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from aspenfs.features.options import MountOption
 from aspenfs.features.record import Feature, Monitor
 
 if TYPE_CHECKING:
     from aspenfs.control.command import Command
     from aspenfs.features.hooks.service.service import HookService
     from aspenfs.features.resources import Resources
+
+HOOKS_FILE: Final = "/etc/aspenfs/hooks.toml"  # says what hooks may do on this host
 
 
 def _make_service(resources: Resources) -> HookService:
@@ -41,6 +44,7 @@ def _monitor(resources: Resources, hooks: HookService) -> Monitor:
 FEATURE: Final = Feature(
     name="hooks",
     requires=("access", "secrets", "topics", "status"),
+    options=(MountOption("hooks", default=HOOKS_FILE),),
     make_service=_make_service,
     commands={
         "hook": ("aspenfs.features.hooks.cli.hook", "hook", "Act on events: programs, webhooks, forwards.")

@@ -112,7 +112,7 @@ class ForwardReceiver:
 
     async def _own_places(self) -> list[str]:
         if not (listen := (await self._handlers.allowance()).listen):
-            path = self._resources.hooks_file
+            path = self._resources.options["hooks"]
             raise errors.InvalidArgument(f"this host receives no forwards: set forward.listen in {path}")
         addresses.require_extra([listen])
         own = addresses.parse(listen, listen=True)

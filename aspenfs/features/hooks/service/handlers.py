@@ -41,7 +41,7 @@ _SHOWN_CHARS_MAX: Final = 120
 
 class HookHandlers:
     def __init__(self, resources: Resources, secrets: AccessCore, topics: Topics) -> None:
-        self._path, self._secrets, self._topics = resources.hooks_file, secrets, topics
+        self._path, self._secrets, self._topics = resources.options["hooks"], secrets, topics
         self._mountpoint = str(resources.status()["mountpoint"])
         self._threads, self._lookups = trio.CapacityLimiter(_THREADS_MAX), trio.CapacityLimiter(_THREADS_MAX)
 

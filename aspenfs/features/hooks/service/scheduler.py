@@ -227,7 +227,7 @@ class HookScheduler:
                     ClusterProblem(f"the hook {name} was paused by its receiver: {now.error}", advice)
                 )
         if self.forward_receiver.trouble:
-            advice = f"check forward.listen in {self._resources.hooks_file}"
+            advice = f"check forward.listen in {self._resources.options['hooks']}"
             found.append(
                 ClusterProblem(f"cannot listen for forwards: {self.forward_receiver.trouble}", advice)
             )

@@ -23,7 +23,9 @@ from tests.features.secrets.core.cores import Secrets
 @in_trio
 async def test_a_missing_secret_and_a_sealed_one_have_their_own_advice() -> None:
     secrets = await Secrets().init()
-    subject = handlers.HookHandlers(Mock(status=lambda: {"mountpoint": "/m"}), secrets.core, Mock())
+    subject = handlers.HookHandlers(
+        Mock(status=lambda: {"mountpoint": "/m"}, options={"hooks": "/h"}), secrets.core, Mock()
+    )
     hook = Mock(handler=Forward("secret/a"))
     with pytest.raises(errors.NotPermitted, match="aspen secrets put secret/a"):
         await subject.prepare(hook, forward.ForwardLink())
@@ -97,7 +99,7 @@ async def test_a_host_file_on_a_hung_disk_allows_nothing(monkeypatch: pytest.Mon
     monkeypatch.setattr(host_file, "load", lambda _: disk.wait())
     monkeypatch.setattr(handlers, "_BLOCKED_S", 0.01)
     subject = handlers.HookHandlers(
-        Mock(status=lambda: {"mountpoint": "/m"}, hooks_file="/h"), Mock(), Mock()
+        Mock(status=lambda: {"mountpoint": "/m"}, options={"hooks": "/h"}), Mock(), Mock()
     )
     try:
         with pytest.raises(errors.NotPermitted, match="/h: no answer"):

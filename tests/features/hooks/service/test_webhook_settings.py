@@ -33,7 +33,7 @@ def deliver(directory: Path, fields: str, allow: str = "127.0.0.1", **values: st
             await secrets("update", f"secret/data/{name}", {"data": {"value": value}})
         await secrets("update", "sys/mounts/flat", {"type": "kv", "options": {"version": "1"}})
         await secrets("update", "flat/key", {"value": "old"})
-        resources = Mock(hooks_file=str(host_file), status=lambda: {"mountpoint": "/m"})
+        resources = Mock(options={"hooks": str(host_file)}, status=lambda: {"mountpoint": "/m"})
         hook = parse(f'events = ["kv.*"]\n[webhook]\n{fields}')
         send = await HookHandlers(resources, secrets.core, Mock()).prepare(hook, ForwardLink())
         return await send(HookDelivery("h", StreamEvent("kv.write", "kv/a", {}, 7), 1, 1, "series"))
