@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import urllib3
 
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 TAB: Final = "\ue004"
 ENTER: Final = "\ue007"

@@ -24,8 +24,9 @@ from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.host.disk import RealDisk
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
-from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
+from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials
 from tests.mount.networks import free_port
+from tests.support.waiting import until
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import cpu_s, report
 from tools.harness.fixtures import scratch
@@ -67,7 +68,7 @@ class Bench:
                 {number: Row((f"127.0.0.1:{port}",)) for number, port in zip(NODES, self.ports, strict=True)}
             )
             await nursery.start(self.replicator.run)
-            await until(lambda: len(self.node.network.connected()) == 2, "connected")
+            await until(lambda: len(self.node.network.connected()) == 2, what="connected")
             task_status.started()
 
 
@@ -106,7 +107,7 @@ async def write(bench: Bench, mib: int, size: int, tasks: int, processes: Sequen
     figures = meter.figures(mib)
     figures["syncs here"] = bench.sync.syncs - syncs
     figures["ms a chunk"] = round(1000 * tasks * size / MIB / figures["MiB/s"], 2)
-    await until(lambda: not bench.replicator.pusher._queues[3].queue, "the last one has it")
+    await until(lambda: not bench.replicator.pusher._queues[3].queue, what="the last one has it")
     return figures
 
 

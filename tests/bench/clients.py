@@ -31,8 +31,8 @@ from aspenfs.features.exports.service import dial
 from tests.bench.cpu import keeper_of
 from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port
+from tests.support.waiting import wait_for
 from tools.harness.figures import (
     cpu_s,
     interleaved,

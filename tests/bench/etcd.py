@@ -25,9 +25,9 @@ from aspenfs.features.etcd.core.messages import METHODS, pb
 from tests.bench.watch import drain, following, measure, of_key, pids
 from tests.mount.clusters import Cluster
 from tests.mount.etcd_process import server_pid
-from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port
 from tests.stress.etcd_comparison.servers import Server
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import interleaved, median, memory_mib, new_samples, print_table, save
 from tools.harness.fixtures import connect, new_cluster, start_peer

@@ -32,7 +32,7 @@ from rich.progress import track
 from aspenfs import errors
 from tests.bench.files import KIB, create_file, read_file
 from tests.mount.clusters import Node
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import STOPPED
 from tools.harness.figures import cell, cpu_s, in_turn, median_ratio, memory_mib, print_table, save
 from tools.harness.fixtures import connect, new_cluster

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from aspenfs.client.connection import ControlClient
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 from tools.harness.figures import cpu_s, report
 from tools.harness.fixtures import connect, new_mount
 

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 from socket import AF_UNIX, socket
 
-from tests.mount.mounting import wait_for
 from tests.mount.networks import HostNetwork
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import scratch
 

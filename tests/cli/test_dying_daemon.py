@@ -3,7 +3,6 @@
 import os
 import signal
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,19 +13,11 @@ from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory
 from tests.fuse.toydaemon import ToyDaemon
 from tests.mount.mounting import sleeps_in
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 SECONDS = 30.0
 QUICK_S = 20.0  # it takes two; the daemon would stay as long as its client does
-
-
-def wait_until(true: Callable[[], bool]) -> bool:
-    end = time.monotonic() + SECONDS
-    while not true():
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.02)
-    return True
 
 
 def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_is_freed(
@@ -41,12 +32,12 @@ def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_
         toy.run_in_mount("os.stat(m + '/known')")
         # mkdir holds the directory while it asks for the name, which this daemon never answers.
         with toy.client("os.mkdir(m + '/hold')") as client:
-            assert wait_until(lambda: toy.ask("cpu")["held"] == 1)
+            assert wait_for(lambda: toy.ask("cpu")["held"] == 1)
             toy.ask("entry known")  # a thread now waits for the directory
-            assert wait_until(lambda: waits_for_a_directory(pid))
+            assert wait_for(lambda: waits_for_a_directory(pid))
             os.kill(pid, signal.SIGKILL)
             # Linux 6.18 keeps the thread waiting; on 7.3 SIGKILL ends that wait.
-            assert wait_until(lambda: is_dying(pid) or client.poll() is not None)
+            assert wait_for(lambda: is_dying(pid) or client.poll() is not None)
             begun = time.monotonic()
             unblock_killed_daemon(str(toy.mountpoint), directory)
             assert time.monotonic() - begun < QUICK_S
@@ -62,7 +53,7 @@ def test_daemon_without_its_main_thread_loses_its_connection(tmp_path: Path) -> 
     with ToyDaemon(tmp_path / "mnt") as toy:
         directory.pid.write_text(f"{toy.process.pid}\n")
         toy.tell("linger")
-        assert wait_until(lambda: is_dying(toy.process.pid))
+        assert wait_for(lambda: is_dying(toy.process.pid))
         assert mounts.probe(toy.mountpoint, timeout_s=1) is mounts.MountState.HUNG
         unblock_killed_daemon(str(toy.mountpoint), directory)
         assert toy.ends() == 0

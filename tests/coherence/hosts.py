@@ -45,6 +45,7 @@ from tests.vfs.mounts import TestMount
 
 EPOCH_NS = 1_700_000_000_000_000_000
 TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
+POLL_S = 0.0005  # for `until`, where a test must act before the next message arrives
 
 
 class VirtualClock:
@@ -499,12 +500,6 @@ async def together(*works: Callable[[], Awaitable[object]]) -> list[Any]:
         for at, work in enumerate(works):
             nursery.start_soon(one, at, work)
     return results
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Returns when it holds."""
-    while not condition():  # noqa: ASYNC110 – virtual time costs nothing
-        await trio.sleep(0.0005)
 
 
 def with_hosts(test: Callable[[Hosts, Host, Host, Host], Awaitable[None]], seed: int = 0) -> None:

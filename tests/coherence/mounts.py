@@ -8,8 +8,9 @@ from aspenfs.kv.types import Event
 from aspenfs.vfs.coherence import OPEN, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
-from tests.coherence.hosts import Host, Hosts, run, until
+from tests.coherence.hosts import Host, Hosts, run
 from tests.features.files.core.volumes import CALLER
+from tests.support.waiting import until
 from tests.vfs.mounts import shown
 from tests.vfs.notices import Noted
 

@@ -13,9 +13,10 @@ from aspenfs.vfs import coherence
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STALE, STRICT, UNCACHED, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
-from tests.coherence.hosts import Hosts, until
+from tests.coherence.hosts import POLL_S, Hosts
 from tests.coherence.mounts import Mount, with_mounts
 from tests.features.files.core.volumes import CALLER
+from tests.support.waiting import until
 from tests.vfs.notices import Noted
 
 MODES = (OPEN, STRICT, STALE)
@@ -198,7 +199,7 @@ def test_an_entry_that_others_have_changed_before_the_reply_is_not_kept() -> Non
         b.store.paused = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(make)
-            await until(lambda: a.tree.names.entries(1, b"e", 9)[0].name == b"f")
+            await until(lambda: a.tree.names.entries(1, b"e", 9)[0].name == b"f", pause_max_s=POLL_S)
             await a.fs.unlink(a.files, b"f")
             b.store.leap()
         assert results == [UNCACHED, b.coherence.timeouts(b.tree)]

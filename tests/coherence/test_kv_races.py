@@ -9,9 +9,10 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import Event
-from tests.coherence.hosts import Hosts, HostStore, run, together, until
+from tests.coherence.hosts import POLL_S, Hosts, HostStore, run, together
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import Mounted, whole
+from tests.support.waiting import until
 from tests.vfs.mounts import TestMount
 
 SEEDS = range(10)
@@ -107,10 +108,10 @@ def test_a_key_removed_elsewhere_before_create_returns_stays_with_who_made_it() 
             made.append(await a.tree.create(1, b"f", 0o644, os.O_RDWR | os.O_EXCL, CALLER))
 
         hosts.nursery.start_soon(make)
-        await until(lambda: b.store.get(b"k/f") is not None)
+        await until(lambda: b.store.get(b"k/f") is not None, pause_max_s=POLL_S)
         await b.mounted.unlink(b"f")
         a.store.leap()
-        await until(lambda: bool(made))
+        await until(lambda: bool(made), pause_max_s=POLL_S)
         ((attr, file),) = made
         assert attr.nlink == 0
         assert await file.write(0, b"late") == 4
@@ -130,11 +131,11 @@ def test_a_key_replaced_elsewhere_before_create_returns_is_another_file() -> Non
             made.append(await a.tree.create(1, b"f", 0o644, os.O_RDWR | os.O_EXCL, CALLER))
 
         hosts.nursery.start_soon(make)
-        await until(lambda: b.store.get(b"k/f") is not None)
+        await until(lambda: b.store.get(b"k/f") is not None, pause_max_s=POLL_S)
         await b.mounted.unlink(b"f")
         await b.mounted.create(b"f", b"theirs")
         a.store.leap()
-        await until(lambda: bool(made))
+        await until(lambda: bool(made), pause_max_s=POLL_S)
         ((attr, file),) = made
         await file.write(0, b"ours")
         assert await a.keys() == {b"f": b"theirs"}

@@ -13,9 +13,10 @@ from aspenfs.features.files.core.locks.ports import RECALL_LOCKS
 from aspenfs.features.files.service.lock_status import LockStatus
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.levels import LOCK_DELEGATIONS
-from tests.coherence.hosts import run, together, until
+from tests.coherence.hosts import POLL_S, run, together
 from tests.coherence.locks import CUT_OFF_S, INO, OTHER_INO, keep_session, lock, start_waiting, table, tries
 from tests.features.subject import Mounted
+from tests.support.waiting import until
 
 SHARED = lock(write=False)
 SESSION_S = limits.SESSION_TTL_MS / 1000
@@ -310,7 +311,7 @@ def test_a_successor_has_the_locks_that_were_in_memory(is_behind):
             a.tree.locks = Locks(a.volume, session, lambda _: a.tree.gate.enter())
         a.volume.delegations.holder.serve_locks(a.tree.locks)
         a.tree.locks.take_over({lock().handle})
-        await until(lambda: [found.owner for _, found in c.tree.locks.all()] == [1])
+        await until(lambda: [found.owner for _, found in c.tree.locks.all()] == [1], pause_max_s=POLL_S)
         assert not await tries(b, INO, lock())
 
     with_hosts(test)

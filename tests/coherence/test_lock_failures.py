@@ -14,10 +14,11 @@ from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import put
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.vfs.lock_table import Lock
-from tests.coherence.hosts import Host, Hosts, run, until, with_hosts
+from tests.coherence.hosts import POLL_S, Host, Hosts, run, with_hosts
 from tests.coherence.locks import CUT_OFF_S, INO, OTHER_INO, keep_session, lock, start_waiting, table, tries
 from tests.features.files.core.volumes import losing_races
 from tests.features.subject import Mounted
+from tests.support.waiting import until
 
 
 async def hold_with_a_fast_clock(host: Host) -> None:
@@ -64,10 +65,10 @@ def test_a_granted_request_returns_although_its_ticket_is_in_use_again() -> None
         await hold_with_a_fast_clock(c)
         a.store.paused = True
         on_a = start_waiting(a)
-        await until(lambda: (1, True) in table(c))
+        await until(lambda: (1, True) in table(c), pause_max_s=POLL_S)
         await c.tree.unlock(INO, lock())
         on_b = start_waiting(b)
-        await until(lambda: (2, True) in table(c))
+        await until(lambda: (2, True) in table(c), pause_max_s=POLL_S)
         a.store.leap()
         await trio.sleep(1)
         assert (on_a, on_b) == ([None], [])
@@ -85,7 +86,7 @@ def test_a_deadlock_whose_withdrawal_times_out_grants_nothing(commits_late: bool
         await trio.sleep(1)
         a.store.paused = True
         on_a = start_waiting(a)
-        await until(lambda: (1, True) in table(c))
+        await until(lambda: (1, True) in table(c), pause_max_s=POLL_S)
         a.store.catch_up()
         a.store.cut, a.store.belated = True, [] if commits_late else None
         await trio.sleep(CUT_OFF_S)
@@ -259,7 +260,7 @@ def test_a_key_is_written_while_its_first_lock_is_under_way() -> None:
         a.store.paused = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(at.tree.lock, ino, lock(), waits=False))
-            await until(lambda: at.tree.may_have_locks(ino))
+            await until(lambda: at.tree.may_have_locks(ino), pause_max_s=POLL_S)
             nursery.start_soon(at.append, b"key", b"data")
             await trio.sleep(1)
             a.store.go_on()

@@ -11,11 +11,12 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.limits import SESSION_TTL_MS
-from tests.coherence.hosts import Host, Hosts, run, together, until, with_hosts
+from tests.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
 from tests.coherence.locks import CUT_OFF_S, lock, tries
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
 from tests.sizes import sized
+from tests.support.waiting import until
 
 SEEDS = range(sized(2, long=6))
 INCREMENTS = sized(4, long=10)  # by each of six owners
@@ -73,7 +74,7 @@ def test_everybody_has_his_turn_while_others_lock_without_a_pause(seed: int, rea
         async with trio.open_nursery() as nursery:
             for owner in (1, 2, 3):
                 nursery.start_soon(greedy, owner)
-            await until(lambda: turns > 5)
+            await until(lambda: turns > 5, pause_max_s=POLL_S)
             before = turns
             await b.tree.lock(ino, lock(), waits=True)
             assert turns - before < 10
@@ -165,7 +166,7 @@ def test_of_those_who_find_the_circle_at_the_same_time_one_gives_way() -> None:
                 await three[at].tree.unlock(files[at], lock())
 
         async def go_on() -> None:
-            await until(lambda: len(hosts.log) >= length + 3)
+            await until(lambda: len(hosts.log) >= length + 3, pause_max_s=POLL_S)
             for host in three:
                 host.store.leap()
 
@@ -222,7 +223,7 @@ def test_a_host_that_comes_back_has_no_locks() -> None:
         a.store.cut = True
         await trio.sleep(CUT_OFF_S)
         a.store.go_on()
-        await until(lambda: a.tree.orphans.session.created > before)
+        await until(lambda: a.tree.orphans.session.created > before, pause_max_s=POLL_S)
         await hosts.everywhere()
         assert await tries(b, ino, lock())
 

@@ -10,10 +10,11 @@ from aspenfs.features.files.core import layout
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_TTL_MS
 from aspenfs.vfs.tree import OpenFile
-from tests.coherence.hosts import Host, Hosts, run, together, until, with_hosts
+from tests.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
 from tests.coherence.orphans import DATA, LONG_S, SEEDS, inodes, left_over
 from tests.features.files.core.volumes import CALLER
 from tests.features.subject import whole
+from tests.support.waiting import until
 
 
 async def opened_elsewhere(hosts: Hosts, a: Host, b: Host, data: bytes = DATA) -> OpenFile:
@@ -204,7 +205,7 @@ def test_an_orphan_that_is_being_ended_is_not_held_again() -> None:
         await hosts.everywhere()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(a.tree.reap)
-            await until(lambda: b.tree.open_files.size_of(attr.ino) < 6_000_000)
+            await until(lambda: b.tree.open_files.size_of(attr.ino) < 6_000_000, pause_max_s=POLL_S)
             await b.tree.orphans.round()
         await hosts.everywhere()
         with pytest.raises(errors.Stale):
@@ -445,7 +446,7 @@ def test_a_file_made_here_and_removed_elsewhere_before_create_returns_is_held() 
             results.append((await b.tree.create(1, b"f", 0o644, os.O_RDWR, CALLER))[1])
 
         hosts.nursery.start_soon(making)
-        await until(lambda: a.store.get(layout.dirent_key(1, b"f")) is not None)
+        await until(lambda: a.store.get(layout.dirent_key(1, b"f")) is not None, pause_max_s=POLL_S)
         await a.mounted.unlink(b"f")
         b.store.leap()
         await trio.sleep(LONG_S)

@@ -18,8 +18,8 @@ from aspenfs.features.forge.core import consistency_check
 from aspenfs.features.hooks.tree.files import HookFiles
 from aspenfs.features.status.service import event_stream
 from tests.backup.backed_up import applied, on_a_node
-from tests.cluster.store.store_cluster import until
 from tests.daemon.offline_check import check
+from tests.support.waiting import until
 
 
 def damaged(*arguments: Any, **options: Any) -> None:

@@ -20,6 +20,7 @@ import trio
 
 from aspenfs.fuse import idle, loop, turns
 from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 
@@ -80,7 +81,7 @@ def test_requests_wait_and_are_served_when_all_workers_are_suspended(mountpoint:
         with contextlib.ExitStack() as stack:
             held = "try: os.stat(f'{m}/d%d/hold')\nexcept FileNotFoundError: print('held')"
             children = [stack.enter_context(toy.client(held % n)) for n in range(6)]
-            _wait_until(lambda: toy.ask("cpu")["held"] == 2)
+            assert wait_for(lambda: toy.ask("cpu")["held"] == 2)
             toy.ask("release")
             assert [child.communicate(timeout=DEADLINE_S)[0] for child in children] == ["held\n"] * 6
         assert toy.ask("cpu")["asleep_max"] == 2
@@ -89,7 +90,7 @@ def test_requests_wait_and_are_served_when_all_workers_are_suspended(mountpoint:
 def test_a_quick_request_overtakes_a_slow_one(mountpoint: Path) -> None:
     hold = "try: os.stat(m + '/hold')\nexcept FileNotFoundError: print('held')"
     with ToyDaemon(mountpoint) as toy, toy.client(hold) as slow:
-        _wait_until(lambda: toy.ask("cpu")["held"] == 1)
+        assert wait_for(lambda: toy.ask("cpu")["held"] == 1)
         toy.run_in_mount("os.stat(m)")
         assert slow.poll() is None
         toy.ask("release")
@@ -113,7 +114,7 @@ def test_a_mount_that_nobody_uses_costs_the_rest_of_the_daemon_nothing(mountpoin
             return bool(toy.ask("cpu")["visits"] == visits)
 
         toy.run_in_mount("os.stat(m)")
-        _wait_until(dozes)
+        assert wait_for(dozes)
         before = toy.ask("cpu")
         for _ in range(50):  # each wakes the loop
             toy.ask("cpu")
@@ -140,7 +141,7 @@ def test_whoever_wakes_a_mount_that_dozes_is_served(mountpoint: Path, spin: str)
 
 def _dozes_again(toy: ToyDaemon, before: int) -> int:
     """Waits until it has dozed off more than `before` times; how often it has."""
-    _wait_until(lambda: toy.ask("cpu")["dozes"] > before)
+    assert wait_for(lambda: toy.ask("cpu")["dozes"] > before)
     return int(toy.ask("cpu")["dozes"])
 
 
@@ -177,7 +178,7 @@ def test_signal_ends_an_idle_daemon_and_unmounts(mountpoint: Path, number: signa
 
 def test_sigterm_ends_a_saturated_daemon_with_suspended_handlers(mountpoint: Path) -> None:
     with ToyDaemon(mountpoint) as toy, _saturating(toy, 2), toy.client("os.stat(m + '/sleep-300')"):
-        _wait_until(lambda: toy.ask("cpu")["requests"] > 1000)
+        assert wait_for(lambda: toy.ask("cpu")["requests"] > 1000)
         toy.send_signal(signal.SIGTERM)
         assert toy.ends() == 0
         assert not toy.mounted()
@@ -235,11 +236,11 @@ def _saturating(toy: ToyDaemon, clients: int) -> Iterator[None]:
 @SPINS
 def test_saturation_by_requests_leaves_timers_and_sockets_their_turn(mountpoint: Path, spin: str) -> None:
     with ToyDaemon(mountpoint, "--spin-us", spin) as toy, _saturating(toy, 4):
-        _wait_until(lambda: toy.ask("cpu")["requests"] > 2000)
+        assert wait_for(lambda: toy.ask("cpu")["requests"] > 2000)
         toy.ask("lateness")
         before = toy.ask("cpu")["requests"]
         time.sleep(1.5)  # the length of the observation, not a wait for something
-        _wait_until(lambda: toy.ask("cpu")["requests"] - before > 1000)
+        assert wait_for(lambda: toy.ask("cpu")["requests"] - before > 1000)
         worst = toy.ask("lateness")
         assert worst["ticker_busy_ms"] < 50
         assert worst["echo_busy_ms"] < 50
@@ -398,13 +399,6 @@ def test_a_guest_loop_falls_back_to_waiting_through_trio() -> None:
         assert semaphore.acquire(timeout=DEADLINE_S)
         calls.pop(0)()
     getattr(ended[0], "unwrap")()  # noqa: B009 – an outcome
-
-
-def _wait_until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:
-    end_s = time.monotonic() + deadline_s
-    while not condition():
-        assert time.monotonic() < end_s, "in vain"
-        os.sched_yield()
 
 
 def test_a_handler_that_awaits_another_library_gets_trios_error_and_the_session_goes_on() -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from aspenfs.fuse import mounts
 from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from tests.support.waiting import wait_for
 
 on_mount = pytest.mark.mount
 
@@ -149,10 +150,7 @@ def _abort_frees_a_stuck_client(mountpoint: Path, fusectl: Path, given: Path) ->
             assert client.stdout is not None
             client.stdout.readline()
             waiting = fusectl / str(found.minor) / "waiting"
-            end_s = time.monotonic() + DEADLINE_S
-            while waiting.read_text() == "0\n":
-                assert time.monotonic() < end_s
-                time.sleep(0.001)
+            assert wait_for(lambda: waiting.read_text() != "0\n")
             mounts.abort(found.minor, fusectl=given)
             output, _ = client.communicate(timeout=DEADLINE_S)
             assert int(output) in (errno.ECONNABORTED, errno.ENOTCONN)

@@ -12,6 +12,7 @@ import pytest
 from aspenfs.fuse import expiry
 from aspenfs.fuse.notifier import Notifier
 from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from tests.support.waiting import wait_for
 
 
 class Kernel:
@@ -236,7 +237,7 @@ def test_an_exception_of_the_callback_does_not_end_the_thread(
     notifier.invalidate_inode(1, data=False)
     notifier.invalidate_inode(2, data=False)
     kernel.gate.set()
-    _wait_until(lambda: "invalidations lost" in caplog.text)
+    assert wait_for(lambda: "invalidations lost" in caplog.text)
     notifier.invalidate_inode(3, data=False)
     assert notifier.stop(DEADLINE_S)
     assert kernel.told[-1] == (3, "attributes")
@@ -271,8 +272,8 @@ def test_a_directory_that_is_held_up_holds_up_no_other_and_no_inode() -> None:
         for name in range(200):
             notifier.invalidate_entry(directory, b"%d" % name)
     notifier.invalidate_inode(7, data=True)
-    _wait_until(lambda: (7, "all") in kernel.told)
-    _wait_until(lambda: len(kernel.told) == 201)
+    assert wait_for(lambda: (7, "all") in kernel.told)
+    assert wait_for(lambda: len(kernel.told) == 201)
     assert {what[0] for what in kernel.told} == {3, 7}
     kernel.go_on()
     assert notifier.stop(DEADLINE_S)
@@ -285,7 +286,7 @@ def test_names_that_are_all_held_up_hold_up_no_inode() -> None:
     for directory in kernel.slow:
         notifier.invalidate_entry(directory, b"name")
     notifier.invalidate_inode(70, data=True)
-    _wait_until(lambda: kernel.told == [(70, "all")])
+    assert wait_for(lambda: kernel.told == [(70, "all")])
     kernel.go_on()
     assert notifier.stop(DEADLINE_S)
     assert len(kernel.told) == 9
@@ -299,7 +300,7 @@ def test_one_inode_is_told_of_by_one_thread_at_a_time_and_again_if_it_changed() 
     for _ in range(3):
         notifier.invalidate_inode(5, data=True)
     notifier.invalidate_inode(6, data=False)
-    _wait_until(lambda: (6, "attributes") in kernel.told)
+    assert wait_for(lambda: (6, "attributes") in kernel.told)
     assert not kernel.entered.acquire(timeout=0.05) or not kernel.entered.acquire(timeout=0.05)
     kernel.go_on()
     assert notifier.stop(DEADLINE_S)
@@ -323,7 +324,7 @@ def test_pages_count_as_old_until_the_kernel_has_dropped_them() -> None:
     assert kernel.entered.acquire(timeout=DEADLINE_S)
     assert notifier.holds_old_pages(5)
     kernel.go_on()
-    _wait_until(lambda: not notifier.holds_old_pages(5) and not notifier.is_pending(5))
+    assert wait_for(lambda: not notifier.holds_old_pages(5) and not notifier.is_pending(5))
     assert notifier.stop(DEADLINE_S)
 
 
@@ -335,11 +336,11 @@ def test_until_everything_is_told_all_pages_count_as_old() -> None:
     notifier.invalidate_inode(9, data=True)  # which nobody comes to before everything
     notifier.invalidate_all()
     kernel.go_on(1)
-    _wait_until(lambda: (4, "all") in kernel.told)
+    assert wait_for(lambda: (4, "all") in kernel.told)
     assert notifier.is_pending(1)
     assert notifier.holds_old_pages(1)
     kernel.go_on()
-    _wait_until(lambda: not notifier.is_pending(1) and not notifier.holds_old_pages(1))
+    assert wait_for(lambda: not notifier.is_pending(1) and not notifier.holds_old_pages(1))
     assert not notifier.is_pending(9)
     assert notifier.stop(DEADLINE_S)
     assert kernel.told == [(3, "all"), (4, "all"), (5, "all")]
@@ -353,7 +354,7 @@ def test_what_the_kernel_should_know_and_does_not_is_told_once_more(kernel: Kern
     notifier.invalidate_inode(7, data=True)
     notifier.invalidate_inode(8, data=False)
     kernel.gate.set()
-    _wait_until(lambda: len(kernel.told) == 3)
+    assert wait_for(lambda: len(kernel.told) == 3)
     assert kernel.told == [(7, "all"), (8, "attributes"), (7, "attributes")]
     assert notifier.stop(DEADLINE_S)
     assert len(kernel.told) == 3
@@ -381,7 +382,7 @@ def _told(toy: ToyDaemon, count: int) -> None:
         statistics = toy.ask("notifier")
         return bool(statistics["calls"] >= count and statistics["finished"])
 
-    _wait_until(done)
+    assert wait_for(done)
 
 
 @pytest.mark.mount
@@ -476,23 +477,16 @@ def test_an_invalidation_that_the_kernel_holds_up_stops_neither_loop_nor_shutdow
     """While a LOOKUP of the name is in flight the kernel keeps the notifier's thread."""
     with ToyDaemon(mountpoint, "--timeout", "60") as toy:
         with toy.client("os.path.exists(m + '/hold')") as client:
-            _wait_until(lambda: toy.ask("cpu")["held"] == 1)
+            assert wait_for(lambda: toy.ask("cpu")["held"] == 1)
             toy.ask("entry hold")
-            _wait_until(lambda: toy.ask("notifier")["busy_s"] > 0.1)
+            assert wait_for(lambda: toy.ask("notifier")["busy_s"] > 0.1)
             toy.run_in_mount("os.stat(m)")  # the loop still serves
             answer = toy.ask("stop-notifier")
             assert not answer["stopped"]
             assert answer["took_s"] < 10.0
             toy.ask("release")
             client.communicate(timeout=DEADLINE_S)
-        _wait_until(lambda: bool(toy.ask("stop-notifier")["stopped"]))
-
-
-def _wait_until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:
-    end_s = time.monotonic() + deadline_s
-    while not condition():
-        assert time.monotonic() < end_s, "in vain"
-        time.sleep(0.001)
+        assert wait_for(lambda: bool(toy.ask("stop-notifier")["stopped"]))
 
 
 def test_a_mark_is_reached_when_all_that_was_noted_before_it_is_told(kernel: Kernel) -> None:
@@ -505,24 +499,15 @@ def test_a_mark_is_reached_when_all_that_was_noted_before_it_is_told(kernel: Ker
     notifier.invalidate_inode(7, data=True)  # told with the first
     assert not notifier.is_finished(before)
     kernel.gate.set()
-    assert until(lambda: notifier.is_finished(before))
+    assert wait_for(lambda: notifier.is_finished(before))
     kernel.hold(notifier)
     assert notifier.is_finished(before), "what comes later is no matter"
     later = notifier.mark()
     notifier.invalidate_all()
     assert not notifier.is_finished(later)
     kernel.gate.set()
-    assert until(lambda: notifier.is_finished(notifier.mark()))
+    assert wait_for(lambda: notifier.is_finished(notifier.mark()))
     assert notifier.stop(DEADLINE_S)
-
-
-def until(condition: Callable[[], bool]) -> bool:
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.001)
-    return True
 
 
 def test_attributes_that_are_dropped_before_the_session_cause_no_warning(caplog):

@@ -6,8 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -17,15 +15,9 @@ import trio
 from aspenfs.fuse import mounts, session
 from tests.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
 from tests.mount.mounting import sleeps_in
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    end_s = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end_s, "in vain"
-        time.sleep(0.01)
 
 
 def test_sigterm_ends_a_daemon_whose_thread_waits_for_a_directory_that_its_client_holds(
@@ -36,9 +28,9 @@ def test_sigterm_ends_a_daemon_whose_thread_waits_for_a_directory_that_its_clien
         toy.run_in_mount("os.stat(m + '/known')")
         # mkdir holds the directory while it asks for the name, which this daemon never answers.
         with toy.client("os.mkdir(m + '/hold')") as client:
-            wait_until(lambda: toy.ask("cpu")["held"] == 1)
+            assert wait_for(lambda: toy.ask("cpu")["held"] == 1)
             toy.ask("entry known")
-            wait_until(lambda: sleeps_in(toy.process.pid, "fuse_reverse_inval_entry"))
+            assert wait_for(lambda: sleeps_in(toy.process.pid, "fuse_reverse_inval_entry"))
             toy.send_signal(signal.SIGTERM)
             assert toy.ends() == 0
             assert client.wait(DEADLINE_S)

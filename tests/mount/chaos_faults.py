@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.tearing import environment, tear
+from tests.support.waiting import wait_for
 
 # Of the node that has a disk of its own, sparse. A node that is started again within two minutes collects no
 # chunk (docs/dev/design/chunk-replication.md), so under these faults the load leaves some 1 MiB/s of garbage.

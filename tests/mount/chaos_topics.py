@@ -24,7 +24,7 @@ from aspenfs.client.connection import ControlClient
 from tests.mount.chaos import Broken
 from tests.mount.chaos_faults import Nemesis
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 TOPIC: Final = "chaos"
 PARTITIONS: Final = 5

@@ -4,7 +4,8 @@ import json
 from typing import Any, Final
 
 from tests.mount.clusters import NAME, WAIT_S, Cluster, Node
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
+from tests.support.waiting import wait_for
 
 EVERYTHING: Final = ("files", "kv", "secrets/secret")
 _SHARES: dict[str, list[str]] = {}  # by the state directory of a cluster's first node

@@ -26,8 +26,9 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from tests.mount.forking import forked
-from tests.mount.mounting import BIN, Mount, alive, kill_with_keeper, send, wait_for
+from tests.mount.mounting import BIN, Mount, alive, kill_with_keeper, send
 from tests.mount.networks import Network, usable_network
+from tests.support.waiting import wait_for
 
 NAME: Final = "demo"
 MODES: Final = ("wsync", "nowsync", "mixed")  # mixed: `nowsync` on the nodes with even numbers

@@ -13,9 +13,10 @@ import pytest
 from tests.mount import forking
 from tests.mount.clusters import Cluster
 from tests.mount.fleets import Fleet, exporting_cluster
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.places import Place, ext4_directory
 from tests.mount.posix.on_client import ON_CLIENT, is_left_out
+from tests.support.waiting import wait_for
 
 SMALL_DISK_BYTES: Final = 384 << 20  # 128 MiB are for the log, 48 are kept back
 _numbers: Final = itertools.count(1)

@@ -12,8 +12,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,6 +19,7 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory, users_socket
 from tests.mount.forking import forked
+from tests.support.waiting import wait_for
 
 DYING_S = 5.0  # for a killed daemon to end by itself
 ROOT = Path(__file__).parents[2]
@@ -292,15 +291,3 @@ def sleeps_in(pid: int, function: str) -> bool:
             if function in (thread / ("stack" if IS_UML else "wchan")).read_text():
                 return True
     return False
-
-
-def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
-    """Polls until `condition` holds; False if a poll that begins after `seconds` fails too."""
-    begun = time.monotonic()
-    while True:
-        waited_s = time.monotonic() - begun
-        if condition():
-            return True
-        if waited_s >= seconds:
-            return False
-        time.sleep(min(max(0.02, waited_s / 5), 0.2))  # many polls cost a request to each daemon

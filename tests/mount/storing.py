@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from aspenfs.cli.aspen import aspen as command
 from tests.mount.clusters import WAIT_S, Node
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 
 def content(name: str, size: int) -> bytes:

@@ -34,10 +34,10 @@ from tests.mount import forking
 from tests.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.mount.clients import open_secrets
 from tests.mount.clusters import Cluster
-from tests.mount.mounting import wait_for
 from tests.mount.networks import ProxyNetwork
 from tests.mount.smart_http import Server
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 
 USER, OTHER = 1000, 2000
 CANARY = "canary-5f1c"

@@ -15,9 +15,10 @@ import pytest
 from aspenfs.features.exports.core import credentials
 from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper, wait_for
+from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.mount.networks import without_mounts
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount

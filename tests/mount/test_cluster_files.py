@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.mount.copying import sent
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
+from tests.support.waiting import wait_for
 
 SENDFILE = """
 import os, sys

@@ -22,11 +22,12 @@ import pytest
 from aspenfs.cluster.peers.settings import host_name
 from tests.mount.copying import copy_file_range
 from tests.mount.forking import UNFORKED, forked
-from tests.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid, wait_for
+from tests.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid
 from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
 from tests.sizes import long_only, sized
+from tests.support.waiting import wait_for
 
 MOUNT_FAILED = 32  # mount(8)
 DEAD = f"{os.strerror(errno.ENOTCONN)}|{os.strerror(errno.ECONNABORTED)}"

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.mounting import Mount, alive
 from tests.sizes import long_only
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 CHUNK = 1 << 20

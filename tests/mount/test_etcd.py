@@ -19,7 +19,8 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.mount_options import parse_mount
 from tests.mount.etcd_process import server_pid
-from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.mounting import Mount, alive
+from tests.support.waiting import wait_for
 from tests.web.self_signed import make
 
 BYTES = {"key", "range_end", "value", "name", "keys"}

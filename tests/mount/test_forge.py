@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.features.forge.gits import commit, git, make, refused, run
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.sizes import long_only
+from tests.support.waiting import wait_for
 
 NOBODY = 65534
 _numbers = itertools.count(1)

@@ -10,7 +10,8 @@ import pytest
 
 from tests.features.forge.gits import commit, git, make, run
 from tests.mount.copying import sent
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
+from tests.support.waiting import wait_for
 
 NOBODY = 65534
 _numbers = itertools.count(1)

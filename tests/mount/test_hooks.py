@@ -25,8 +25,9 @@ from aspenfs.features.hooks.core.delivery import HookDelivery
 from aspenfs.features.hooks.service import forward
 from tests.mount.commanding import expect
 from tests.mount.hooking import receiving
-from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.mounting import Mount, alive
 from tests.mount.networks import free_port
+from tests.support.waiting import wait_for
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'
 TEXT = 'events = ["kv.write"]\nexec.command = ["/bin/true"]\n'

@@ -22,6 +22,7 @@ from urllib3.connectionpool import HTTPConnectionPool
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.mount.vault_api import Api
+from tests.support.waiting import wait_for
 from tests.web.self_signed import make
 
 NODE_VAULT: Final = "node-vault@0.12.0"
@@ -163,10 +164,7 @@ def test_a_token_ends_by_time_by_uses_and_by_revocation(api: Api) -> None:
     revoked.auth.token.revoke_self()
     spent.secrets.kv.v2.configure(max_versions=0)
     spent.secrets.kv.v2.configure(max_versions=0)
-    deadline = time.monotonic() + 20
-    while short.is_authenticated():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    assert wait_for(lambda: not short.is_authenticated(), 20)
     for client in (revoked, spent, short):
         with pytest.raises(hvac.exceptions.Forbidden):
             client.secrets.kv.v2.read_configuration()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.posix.calls import (
     EXCHANGE,
     Directory,
@@ -26,6 +26,7 @@ from tests.mount.posix.calls import (
     touch,
 )
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 
 SHOWN_S = 30.0  # after a change from elsewhere; it takes milliseconds
 ALONE_S = 10.0  # in which the kernel alone has given a listing, on a busy machine; it takes milliseconds

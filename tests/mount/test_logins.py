@@ -18,9 +18,10 @@ from aspenfs.features.exports.service import dial
 from tests.features.secrets.issuer import GITHUB, Issuer
 from tests.mount.clients import ClientHost, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
 from tests.mount.networks import free_port
 from tests.mount.smart_http import Server
+from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount

@@ -20,7 +20,8 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from tests.mount import releases
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
+from tests.support.waiting import wait_for
 
 KINDS = {"d": stat.S_ISDIR, "l": stat.S_ISLNK, "p": stat.S_ISFIFO, "-": stat.S_ISREG}
 

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.mounting import Mount, alive
 from tests.mount.posix.calls import touch
 from tests.mount.snapshot import differences, snapshot
 from tests.sizes import cases, sized
+from tests.support.waiting import wait_for
 
 
 def build(root: Path) -> None:

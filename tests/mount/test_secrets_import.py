@@ -15,8 +15,9 @@ from click.testing import CliRunner
 
 from aspenfs.features.secrets.cli.vault_import.source import read_token
 from tests.cli.calling import REFUSED, Aspen
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.vault_api import Api
+from tests.support.waiting import wait_for
 from tests.web.self_signed import make
 
 

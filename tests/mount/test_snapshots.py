@@ -17,10 +17,11 @@ import pytest
 from tests.mount import snapshot as looking
 from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
 from tests.mount.sample_tree import fill, tree
 from tests.mount.storing import ask, aspen, refused
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.state.old_state import compact
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 
 FLIPS = int(os.environ.get("ASPEN_MOUNTED_FLIPS", sized(2, long=5)))
 FILES = 60

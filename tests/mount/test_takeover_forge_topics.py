@@ -14,7 +14,8 @@ import pytest
 
 from tests.features.forge.gits import commit, git, make
 from tests.mount.holders import ask, start
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
+from tests.support.waiting import wait_for
 
 # It holds a push whose objects are in the quarantine.
 HOOK = "#!/bin/sh\ntouch {0}/held; read -r line < {0}/gate\n"

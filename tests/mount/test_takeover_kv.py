@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.mount.holders import hold_keys, hold_status
-from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.mounting import Mount, alive
 from tests.mount.networks import free_port
 from tests.mount.posix.calls import error
+from tests.support.waiting import wait_for
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'
 

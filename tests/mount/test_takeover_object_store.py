@@ -11,10 +11,11 @@ from tests.chunks.bucket.servers import Rclone
 from tests.mount.clients import ClientHost, make_export, open_secrets
 from tests.mount.cluster.evaluating import Caller
 from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import sleeps_in, wait_for
+from tests.mount.mounting import sleeps_in
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import assert_reads, wait_moved, write
 from tests.sizes import long_only
+from tests.support.waiting import wait_for
 
 SIZE = 300_000
 

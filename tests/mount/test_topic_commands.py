@@ -15,7 +15,8 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from tests.mount.commanding import expect
 from tests.mount.forking import forked
-from tests.mount.mounting import BIN, Mount, alive, wait_for
+from tests.mount.mounting import BIN, Mount, alive
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 

@@ -20,7 +20,8 @@ from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.fuse import mounts
 from tests.features.forge.gits import commit, git, make
 from tests.mount.clusters import Cluster
-from tests.mount.mounting import BIN, Mount, alive, wait_for
+from tests.mount.mounting import BIN, Mount, alive
+from tests.support.waiting import wait_for
 
 ANN = 41234
 

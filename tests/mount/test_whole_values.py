@@ -20,10 +20,11 @@ from aspenfs.limits import MIB
 from tests.mount import whole_readers
 from tests.mount.clients import ClientHost, add_client, open_secrets
 from tests.mount.fleets import Fleet, exporting_cluster
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.posix.calls import error
 from tests.mount.releases import THIRD, upgrade
 from tests.sizes import cases, long_only, sized
+from tests.support.waiting import wait_for
 
 OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
 BIG = "".join(f"{number}\n" for number in range(100_000, 120_000)).encode()

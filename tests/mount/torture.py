@@ -23,7 +23,8 @@ from typing import Final, NamedTuple
 from tests.mount.forking import forked
 from tests.mount.load import Job, look
 from tests.mount.load_model import Model, Operation, Seen
-from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
+from tests.mount.mounting import BIN, ROOT, Mount, alive
+from tests.support.waiting import wait_for
 
 WORKERS: Final = 4
 JOURNAL_BYTES_MIN, JOURNAL_BYTES_MAX = 10_000, 200_000  # written by all workers before the kill

@@ -20,8 +20,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from aspenfs.limits import UNSEAL_MAJORITY_S
-from tests.mount.mounting import wait_for
 from tests.stress.container import BOOT_S, Container, build_root
+from tests.support.waiting import wait_for
 
 UNIT = "aspenfs@mnt-aspen.service"
 CONFIGURATION = "/etc/aspenfs/mnt-aspen.conf"

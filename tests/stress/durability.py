@@ -21,8 +21,8 @@ from functools import partial
 from pathlib import Path
 
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.releases import Release
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import print_values
 

@@ -13,8 +13,9 @@ from functools import partial
 from typing import Any
 
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.stress.etcd_comparison import servers
+from tests.support.waiting import wait_for
 from tools.harness.fixtures import connect, new_mount, scratch
 
 QUICK = "--keys 1000"

@@ -16,10 +16,11 @@ from typing import Final
 
 from tests.features.forge.gits import PLAIN
 from tests.mount.clusters import Cluster
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
 from tests.mount.networks import ProxyNetwork, free_port
 from tests.mount.smart_http import Server
 from tests.stress.vault_comparison.servers import running
+from tests.support.waiting import wait_for
 
 SSHD: Final = Path("/usr/sbin/sshd")
 NSS_WRAPPER: Final = Path("/usr/lib", sysconfig.get_config_var("MULTIARCH") or "", "libnss_wrapper.so")

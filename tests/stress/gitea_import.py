@@ -14,8 +14,9 @@ from functools import partial
 
 from tests.features.forge.gits import PLAIN, commit, git, make
 from tests.features.forge.gits import run as run_program
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
 from tests.stress.gitea_server import Gitea
+from tests.support.waiting import wait_for
 from tools.harness.fixtures import new_mount, scratch
 
 # Pages of five entries, and a migration from this Gitea into itself.

@@ -16,8 +16,8 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from tests.features.forge.gits import git
-from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import scratch
 

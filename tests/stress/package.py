@@ -13,8 +13,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.mount.mounting import BIN, ROOT, wait_for
+from tests.mount.mounting import BIN, ROOT
 from tests.stress.container import Container, build_root
+from tests.support.waiting import wait_for
 
 PACKAGES = "systemd,systemd-sysv,dbus,procps,curl,man-db"  # nothing that the package must depend on
 UNIT = "aspenfs@mnt-aspen.service"

@@ -12,9 +12,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.stress.vault_comparison import servers
+from tests.support.waiting import wait_for
 
 SSHD: Final = Path("/usr/sbin/sshd")
 SERVER: Final = """

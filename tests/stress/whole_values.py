@@ -21,9 +21,9 @@ from contextlib import closing
 from tests.mount import whole_readers
 from tests.mount.clients import ClientHost, make_export, open_secrets
 from tests.mount.clusters import Cluster
-from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port, usable_network
 from tests.mount.whole_readers import SIZES, is_whole, value
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 
 QUICK = "--minutes 0.2"

@@ -13,6 +13,7 @@ from starlette.routing import BaseRoute, Route
 
 from aspenfs.errors import InvalidArgument
 from aspenfs.web.certificate import ReloadingCertificate
+from tests.support.waiting import wait_for
 from tests.web.self_signed import make
 from tests.web.serving import DEADLINE_S, Served, served
 
@@ -54,9 +55,7 @@ def test_a_renewed_certificate_is_taken_up_and_a_broken_one_is_not(
     old.write_bytes((tmp_path / "a.crt").read_bytes())
     with served(routes, certificate, rate=50) as server:
         (tmp_path / "a.crt").write_text("no certificate")
-        deadline = time.monotonic() + DEADLINE_S
-        while not caplog.records and time.monotonic() < deadline:
-            time.sleep(0.02)
+        assert wait_for(lambda: caplog.records)
         assert "goes on with the former certificate" in caplog.text
         server.set_rate(1)
         assert ask(server, "a.example", old).endswith(b"https")

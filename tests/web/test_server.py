@@ -18,6 +18,7 @@ from aspenfs.errors import Busy
 from aspenfs.limits import HTTP_HEADER_BYTES_MAX
 from aspenfs.web.server import HttpServer
 from aspenfs.web.worker import client_of
+from tests.support.waiting import wait_for
 from tests.web.serving import DEADLINE_S, Served, drain, served
 
 GET = b"GET /peer HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -229,7 +230,4 @@ def test_clients_that_come_and_go_leave_nothing_behind() -> None:
             thread.start()
         for thread in threads:
             thread.join()
-        deadline = time.monotonic() + 10
-        while len(os.listdir("/proc/self/fd")) > before and time.monotonic() < deadline:
-            time.sleep(0.05)
-        assert len(os.listdir("/proc/self/fd")) <= before
+        assert wait_for(lambda: len(os.listdir("/proc/self/fd")) <= before, 10)

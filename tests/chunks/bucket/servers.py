@@ -18,7 +18,8 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.session import make_client
 from tests.chunks.bucket.isolation import isolate_from_aws
-from tests.mount.mounting import ROOT, wait_for
+from tests.mount.mounting import ROOT
+from tests.support.waiting import wait_for
 
 BUCKET: Final = "chunks"
 ACCESS_KEY, SECRET_KEY = "access-key-of-the-tests", "secret-key-of-the-tests"

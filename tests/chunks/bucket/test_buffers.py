@@ -11,7 +11,7 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from tests.chunks.bucket.proxy import Proxy, error, full, lost_answer
 from tests.chunks.bucket.servers import BUCKET, LOGIN, Rclone
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 
 class Data(bytearray):

@@ -37,7 +37,7 @@ from tests.chunks.bucket.proxy import (
     silent,
 )
 from tests.chunks.bucket.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 DATA = bytes(range(256)) * 100
 

@@ -13,7 +13,8 @@ from aspenfs.chunks.objects.tier import SWEEP_S
 from aspenfs.limits import KIB
 from tests.chunks.bucket.memory import MemoryBucket
 from tests.chunks.objects.sites import chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk, until
+from tests.chunks.replication.chunk_cluster import chunk
+from tests.support.waiting import until
 
 
 @virtual

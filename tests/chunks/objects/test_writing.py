@@ -12,8 +12,9 @@ from aspenfs.kv.types import add, merge
 from aspenfs.limits import KIB, MIB, OBJECT_CHUNKS_MAX, OBJECT_WAIT_S
 from aspenfs.vfs.tree import Usage
 from tests.chunks.objects.sites import CACHE_BYTES, chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk, damage, until
+from tests.chunks.replication.chunk_cluster import chunk, damage
 from tests.features.files.core.volumes import CALLER
+from tests.support.waiting import until
 
 GONE = errors.BucketUnavailable("the store is gone")
 LARGE = chunks(64, size=64 * KIB)  # four times the cache

@@ -289,12 +289,6 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     trio.run(test, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    with trio.fail_after(seconds):
-        while not condition():  # noqa: ASYNC110 – it is about many things that tell nobody
-            await trio.sleep(0.01)
-
-
 def on_disk(chunk_store: ChunkStore, data: bytes) -> bool:
     """Would it be there after the power failed now?"""
     segments = chunk_store._segments.segments

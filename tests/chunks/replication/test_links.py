@@ -14,7 +14,8 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB, MIB
 from tests.chunks.replication.chunk_cluster import chunk, on_disk
-from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running, until
+from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running
+from tests.support.waiting import until
 
 
 class Host:
@@ -52,10 +53,10 @@ async def test_chunks_of_all_sizes_are_pushed_and_fetched_over_tls(tmp_path: Pat
             await first.replicator.pusher.ensure(digests)
             for piece in pieces:  # on a majority, not of all the same one
                 assert sum(on_disk(host.chunk_store, piece) for host in hosts) >= 2
-            await until(lambda: all(map(second.has, pieces)) and all(map(third.has, pieces)), "pushed")
+            await until(lambda: all(map(second.has, pieces)) and all(map(third.has, pieces)), what="pushed")
             third.chunk_store.delete(digests)
             assert await third.replicator.fetch(digests[0], digests[1:]) == pieces[0]
-            await until(lambda: all(map(third.has, pieces)), "fetched ahead")
+            await until(lambda: all(map(third.has, pieces)), what="fetched ahead")
             assert await first.replicator.lacking(NodeId(3)) == (0, True)
     finally:
         for host in hosts:

@@ -21,8 +21,9 @@ from aspenfs.kv.types import put
 from aspenfs.limits import CLOCK_CLEAN_S
 from tests.cluster.peers.nodes import CLOCK, Row, make_authority, make_credentials
 from tests.cluster.store.driver import open_store
-from tests.cluster.store.store_cluster import StoreCluster, grown, until
+from tests.cluster.store.store_cluster import StoreCluster, grown
 from tests.kv.subject import FakeClock
+from tests.support.waiting import until
 
 PERIOD_S = 0.1
 

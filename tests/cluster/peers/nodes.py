@@ -3,7 +3,6 @@
 import gc
 import os
 import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import wraps
@@ -21,6 +20,7 @@ from aspenfs.host import identity
 from aspenfs.host.identity import Incarnation, NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv import levels
+from tests.support.waiting import until, wait_for
 
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()
 CLUSTER_ID = b"c" * 16
@@ -109,14 +109,6 @@ def message(to: int, sender: int, *, term: int = 1, commit: int = 0, context: by
     return Message(MessageType.HEARTBEAT, to, sender, term, commit=commit, context=context)
 
 
-async def until(condition: Callable[[], object], what: str = "") -> None:
-    with trio.move_on_after(SECONDS_MAX):
-        while not condition():  # noqa: ASYNC110 – conditions of many kinds
-            await trio.sleep(0.002)
-        return
-    raise AssertionError(f"it did not come to pass: {what}")
-
-
 @asynccontextmanager
 async def running(*nodes: Node, connect: bool = True) -> AsyncIterator[trio.Nursery]:
     """The networks run, know and, unless told otherwise, reach each other; all ends with the block."""
@@ -129,7 +121,9 @@ async def running(*nodes: Node, connect: bool = True) -> AsyncIterator[trio.Nurs
                 node.network.set_members(table)
             for node in nodes:
                 others = {other.id for other in nodes} - {node.id}
-                await until(lambda node=node, others=others: node.network.connected() >= others, "connected")  # type: ignore[misc]
+                await until(
+                    lambda node=node, others=others: node.network.connected() >= others, what="connected"
+                )
         yield nursery
         nursery.cancel_scope.cancel()
 
@@ -187,10 +181,8 @@ def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
         before = descriptors()
         trio.run(main)
         gc.collect()
-        deadline = time.monotonic() + SECONDS_MAX
-        while descriptors() - before:  # a thread that looks up a name goes on to its end
-            assert time.monotonic() < deadline, "descriptors were left open"
-            time.sleep(0.01)
+        # A thread that looks up a name goes on to its end.
+        assert wait_for(lambda: descriptors() <= before, SECONDS_MAX), "descriptors were left open"
 
     return run
 

@@ -17,8 +17,9 @@ from aspenfs.host import identity
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import CERTIFICATE_S
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
-from tests.cluster.peers.nodes import in_trio, until
+from tests.cluster.peers.nodes import in_trio
 from tests.sizes import long_only
+from tests.support.waiting import until
 
 
 def keys_of(member: Member) -> list[bytes]:
@@ -35,7 +36,7 @@ async def settled(running: Running) -> None:
     """All members are connected to each other."""
     everybody = set(running.members)
     for node, member in running.members.items():
-        await until(lambda m=member, n=node: m.network.connected() == everybody - {n}, "connected")  # type: ignore[misc]
+        await until(lambda m=member, n=node: m.network.connected() == everybody - {n}, what="connected")  # type: ignore[misc]
 
 
 @in_trio
@@ -178,7 +179,9 @@ async def test_a_voter_whose_clock_was_ahead_is_back_as_soon_as_it_is_right(tmp_
             return [error.cause for error in found if error is not None]
 
         says = f"has expired by the clock of node {second.id}"
-        await until(lambda: len(causes()) == 2 and all(says in cause for cause in causes()), "both name it")
+        await until(
+            lambda: len(causes()) == 2 and all(says in cause for cause in causes()), what="both name it"
+        )
         clock.ahead_ns = 0
         await settled(running)
 

@@ -43,9 +43,9 @@ from tests.cluster.peers.nodes import (
     make_authority,
     make_credentials,
     message,
-    until,
 )
 from tests.sizes import sized
+from tests.support.waiting import until, wait_for
 
 EXAMPLES = settings(
     max_examples=sized(15, long=60),
@@ -94,13 +94,11 @@ class Target:
             return await self.background.nodes[1].network.request(1, "echo", 7, timeout_s=5)
 
         assert self.background.run(ask) == 7
-        deadline = time.monotonic() + SECONDS_MAX
-        while self.node.network._server.strangers or {c.peer for c in self.node.network._incoming} != {2}:
-            assert time.monotonic() < deadline
-            time.sleep(0.002)
-        while descriptors() != self.open:
-            assert time.monotonic() < deadline
-            time.sleep(0.002)
+        network = self.node.network
+        assert wait_for(
+            lambda: not (network._server.strangers or {c.peer for c in network._incoming} != {2}), SECONDS_MAX
+        )
+        assert wait_for(lambda: descriptors() == self.open, SECONDS_MAX)
 
     def connect(self) -> socket.socket:
         sock = socket.create_connection(("127.0.0.1", self.port), timeout=SECONDS_MAX)
@@ -247,10 +245,9 @@ def test_connections_that_say_nothing_are_bounded_and_keep_no_member_out(target:
     began = time.monotonic()
     idle = [target.connect() for _ in range(2 * PEER_UNAUTHENTICATED_MAX)]
     try:
-        deadline = time.monotonic() + SECONDS_MAX
-        while target.node.network._server.strangers != PEER_UNAUTHENTICATED_MAX:
-            assert time.monotonic() < deadline
-            time.sleep(0.002)
+        assert wait_for(
+            lambda: target.node.network._server.strangers == PEER_UNAUTHENTICATED_MAX, SECONDS_MAX
+        )
         target.greeted().close()
         assert time.monotonic() - began < PEER_HANDSHAKE_S, "it waited for one of them to be given up"
         assert target.node.network._server.strangers <= PEER_UNAUTHENTICATED_MAX

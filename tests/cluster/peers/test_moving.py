@@ -21,8 +21,8 @@ from tests.cluster.peers.nodes import (
     make_authority,
     make_credentials,
     message,
-    until,
 )
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -72,8 +72,10 @@ async def test_who_was_away_while_all_others_moved_finds_them_again(
         one = await Host(shown[1], new[1], fresh, 2).start(nursery)
         two = await Host(shown[2], new[2], fresh, 2).start(nursery)
         three = await Host(shown[3], new[3], stale, 5).start(nursery)
-        await until(lambda: three.network.connected() == {1, 2}, "3 finds the others")
-        await until(lambda: one.network.connected() == {2, 3} and two.network.connected() == {1, 3}, "all")
+        await until(lambda: three.network.connected() == {1, 2}, what="3 finds the others")
+        await until(
+            lambda: one.network.connected() == {2, 3} and two.network.connected() == {1, 3}, what="all"
+        )
         three.network.send(1, message(1, 3))
         await until(lambda: one.received)
         assert three.network.address_book.found_at(1) == (2, (new[1],))
@@ -96,12 +98,14 @@ async def test_two_that_move_at_once_find_each_other_by_way_of_nobody_but_themse
     async with trio.open_nursery() as nursery:
         nodes = [await Host(shown[number], new[number], stale, 2).start(nursery) for number in shown]
         three = nodes[2]
-        await until(lambda: three.network.connected() == {1, 2}, "3, which stayed, finds both")
+        await until(lambda: three.network.connected() == {1, 2}, what="3, which stayed, finds both")
         assert three.network.address_book.found_at(2) == (2, (new[2],))
         one, two = nodes[:2]
         assert one.network.connected() == two.network.connected() == {3}
         one.network.add_relayed_addresses(three.network.reached_at())
-        await until(lambda: one.network.connected() == {2, 3} and two.network.connected() == {1, 3}, "all")
+        await until(
+            lambda: one.network.connected() == {2, 3} and two.network.connected() == {1, 3}, what="all"
+        )
         nursery.cancel_scope.cancel()
 
 
@@ -115,8 +119,10 @@ async def test_members_are_looked_for_where_somebody_says_that_they_are(
         hosts = [Host(shown[number], places[number], stale, 2) for number in shown]
         one, two, three = [await host.start(nursery) for host in hosts]
         one.network.seek([addresses.parse(places[3]), addresses.parse(places[2])])
-        await until(lambda: one.network.connected() == {2, 3}, "1 finds both")
-        await until(lambda: two.network.connected() == three.network.connected() == {1}, "and they find it")
+        await until(lambda: one.network.connected() == {2, 3}, what="1 finds both")
+        await until(
+            lambda: two.network.connected() == three.network.connected() == {1}, what="and they find it"
+        )
         nursery.cancel_scope.cancel()
 
 
@@ -128,7 +134,7 @@ async def test_the_table_counts_when_it_knows_of_a_later_move(tmp_path: Path, pl
     async with trio.open_nursery() as nursery:
         one = await Host(shown[1], found[1], table, 3).start(nursery)
         await Host(shown[2], found[2], table, 3).start(nursery)
-        await until(lambda: one.network.address_book._greeted, "2 has said where it is")
+        await until(lambda: one.network.address_book._greeted, what="2 has said where it is")
         moved = {**table, 2: _row(shown[2], "192.0.2.1:7420", topology=4)}
         one.network.set_members(moved)
         assert one.network.address_book.found_at(2) == (4, ("192.0.2.1:7420",))

@@ -30,8 +30,8 @@ from tests.cluster.peers.nodes import (
     make_nodes,
     message,
     running,
-    until,
 )
+from tests.support.waiting import until
 
 
 async def echo(peer: int, body: Any) -> Any:
@@ -497,10 +497,10 @@ async def test_a_copy_that_is_started_beside_the_original_is_refused_and_the_ori
         await until(lambda: one.network.connected() == {2} and original.network.connected() == {1})
         for copy, says in zip(copies, ("runs already", "runs twice"), strict=True):
             copy.network.set_members(table)
-            await until(lambda c=copy, s=says: s in cause_at(c, 1), says)  # type: ignore[misc]
+            await until(lambda c=copy, s=says: s in cause_at(c, 1), what=says)  # type: ignore[misc]
             assert one.network.refused[2].host == "127.0.0.1"
             # The first copy goes on trying too, and only the latest refusal is kept.
-            await until(lambda s=says: s in one.network.refused[2].cause, says)
+            await until(lambda s=says: s in one.network.refused[2].cause, what=says)
         assert one.network.connected() == {2}
         assert original.network.connected() == {1}
 
@@ -554,7 +554,7 @@ async def test_a_copy_that_ends_before_it_has_promised_anything_keeps_the_origin
         await until(lambda: not one.network._channels(2))
         async with running(again):
             again.network.set_members({1: one.row, 2: again.row})
-            await until(lambda: again.network.connected() == {1}, "the original is back")
+            await until(lambda: again.network.connected() == {1}, what="the original is back")
 
 
 @in_trio

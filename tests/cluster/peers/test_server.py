@@ -21,8 +21,8 @@ from tests.cluster.peers.nodes import (
     make_credentials,
     make_nodes,
     running,
-    until,
 )
+from tests.support.waiting import until
 
 
 @in_trio

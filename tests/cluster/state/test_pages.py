@@ -17,8 +17,8 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.cluster.state.pages import PageWalker
 from aspenfs.cluster.state.row_salvage import collect
 from aspenfs.errors import Corrupt
-from tests.cluster.store.driver import until
 from tests.cluster.transfer.transfer_wire import META, record
+from tests.support.waiting import until
 
 PAGE = min(mmap.PAGESIZE, 32_768)
 FREE_TREE, MAIN_TREE, TRANSACTION = 40, 88, 144  # offsets in a head

@@ -19,9 +19,10 @@ from aspenfs.errors import PeerUnreachable
 from aspenfs.host.system import SystemClock
 from aspenfs.kv import levels, records
 from aspenfs.kv.types import Record
-from tests.cluster.store.store_cluster import StoreCluster, grown, until
+from tests.cluster.store.store_cluster import StoreCluster, grown
 from tests.cluster.transfer.transfer_wire import End, Wire
 from tests.kv.subject import FakeEntropy
+from tests.support.waiting import until
 
 PLENTY = 1 << 40
 NEVER_S = 1_000.0

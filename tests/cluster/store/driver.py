@@ -69,13 +69,6 @@ async def until_it_accepts(store: NodeStore) -> None:
                 await trio.sleep(0.01)
 
 
-async def until(condition: Any) -> None:
-    """Waits until `condition()` holds."""
-    with trio.fail_after(SECONDS_MAX):
-        while not condition():  # noqa: ASYNC110 – most conditions are figures without an event
-            await trio.sleep(0.001)
-
-
 def hash_of(store: NodeStore) -> bytes:
     """Of everything that is visible, internal keys too."""
     return state_hash(store.engine.overlay)

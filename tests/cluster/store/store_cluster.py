@@ -16,6 +16,7 @@ from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.host import identity
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
+from tests.support.waiting import until
 
 SECONDS_MAX = 20
 
@@ -152,12 +153,6 @@ async def grown(make: Callable[[trio.Nursery], Grown], count: int) -> AsyncItera
 
 def store_cluster(directory: Path, count: int = 3) -> AbstractAsyncContextManager[StoreCluster]:
     return grown(partial(StoreCluster, directory), count)
-
-
-async def until(condition: Callable[[], object], seconds: float = SECONDS_MAX) -> None:
-    with trio.fail_after(seconds):
-        while not condition():  # noqa: ASYNC110 – most conditions are figures without an event
-            await trio.sleep(0.005)
 
 
 def leader_of(cluster: StoreCluster) -> int:

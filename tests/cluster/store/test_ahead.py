@@ -17,7 +17,7 @@ from aspenfs.kv.commands import Command
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.types import Operation, add, append, delete, merge, put
 from tests.cluster.store.compared import ComparedCluster, compared_cluster
-from tests.cluster.store.store_cluster import until
+from tests.support.waiting import until
 
 KEY = b"f/test"
 

@@ -19,7 +19,7 @@ from aspenfs.cluster.store.checkpoints import CheckpointDigest, Checkpoints
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from tests.cluster.store.store_cluster import until
+from tests.support.waiting import until
 
 PLENTY = 1 << 40
 SLOW = 0.01  # percent of a core: nothing gets done

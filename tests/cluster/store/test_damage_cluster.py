@@ -13,7 +13,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.kv.types import append, merge, put
 from tests.cluster.store.compared import ComparedCluster, compared_cluster
 from tests.cluster.store.driver import hash_of
-from tests.cluster.store.store_cluster import until
+from tests.support.waiting import until
 
 Found = Callable[[ComparedCluster, NodeStore], Coroutine[Any, Any, None]]
 

@@ -17,7 +17,8 @@ from aspenfs.kv import commands
 from aspenfs.kv.types import Event, delete, put
 from aspenfs.limits import MIB, OVERLAY_BYTES_MAX
 from aspenfs.sim.disk import SimDisk
-from tests.cluster.store.driver import fill, hash_of, load, open_store, running, until, until_it_accepts
+from tests.cluster.store.driver import fill, hash_of, load, open_store, running, until_it_accepts
+from tests.support.waiting import until
 
 
 def test_after_a_failed_sync_every_call_raises_and_run_ends(tmp_path: Path) -> None:

@@ -33,9 +33,10 @@ from aspenfs.host import identity, state_swap
 from aspenfs.kv import commands
 from aspenfs.kv.types import put
 from tests.cluster.store.compared import PLENTY
-from tests.cluster.store.driver import open_store, running, until
+from tests.cluster.store.driver import open_store, running
 from tests.cluster.transfer.transfer_wire import Wire
 from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.waiting import until
 
 MARKER = StateQuarantine(0, b"", b"", (1,))
 

@@ -5,19 +5,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from tests.mount.cluster.scripts import (
-    GRACE_S,
-    KEPT_S,
-    ORPHANS_S,
-    SOON_S,
-    at_once,
-    holding,
-    orphans,
-    python,
-    until,
-)
+from tests.mount.cluster.scripts import GRACE_S, KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
 from tests.mount.clusters import Cluster
 from tests.sizes import cases, long_only, sized
+from tests.support.waiting import wait_for
 
 # --- names ---
 
@@ -102,8 +93,7 @@ def steps():
     ) as look:
         assert eval(look()) == ["f", "d/e", "link"]
         first.sh("cd files/stale && mv f g && mv d h && ln -sfn g link && touch new")
-        took = until(lambda: eval(look()) == ["g", "h/e", "link", "new"], KEPT_S + GRACE_S)
-        print(f"stale names for {took:.3f} s")
+        assert wait_for(lambda: eval(look()) == ["g", "h/e", "link", "new"], KEPT_S + GRACE_S)
 
 
 def test_a_directory_removed_elsewhere_is_still_there_for_who_is_in_it(cluster: Cluster) -> None:
@@ -249,7 +239,7 @@ def steps():
     ) as step:
         assert step() == "b'aa'"
         first.sh("printf b | dd of=files/mapped conv=notrunc status=none")
-        until(lambda: step() == "b'ba'", SOON_S)
+        assert wait_for(lambda: step() == "b'ba'", SOON_S)
         assert step() == "written"
         assert first.sh("head -c 3 files/mapped") == "bBa"
 
@@ -259,7 +249,9 @@ def test_times_and_modes_of_another_host_arrive(cluster: Cluster) -> None:
     first.sh("echo > files/modes")
     assert second.sh("stat -c %a files/modes").strip() == "644"
     first.sh("chmod 600 files/modes && touch -d @1000000000 files/modes")
-    until(lambda: second.sh("stat -c '%a %Y' files/modes").split() == ["600", "1000000000"], KEPT_S + GRACE_S)
+    assert wait_for(
+        lambda: second.sh("stat -c '%a %Y' files/modes").split() == ["600", "1000000000"], KEPT_S + GRACE_S
+    )
 
 
 # --- files without a name ---
@@ -268,7 +260,7 @@ def test_times_and_modes_of_another_host_arrive(cluster: Cluster) -> None:
 def test_a_file_open_elsewhere_is_read_and_written_after_its_name_went(cluster: Cluster) -> None:
     """One name is removed, and another one is replaced."""
     first, second, _ = cluster
-    until(lambda: orphans(first) == 0, ORPHANS_S)  # of other tests
+    assert wait_for(lambda: orphans(first) == 0, ORPHANS_S)  # of other tests
     first.sh("cd files; head -c 100000 /dev/zero | tr '\\0' z | tee removed > replaced; echo new > new")
     script = """
 def steps():
@@ -288,7 +280,7 @@ def steps():
         assert eval(one()) == eval(two()) == (100000, b"zzlatezz", 0)
         assert orphans(first) == 2
         assert one() == two() == "closed"
-        until(lambda: orphans(first) == 0, ORPHANS_S)
+        assert wait_for(lambda: orphans(first) == 0, ORPHANS_S)
 
 
 # --- git ---
@@ -389,7 +381,7 @@ def steps():
             "cd files/d && mv f g && echo more >> g && touch new && mv e x && mkdir x/y && rm -f ../gone"
         )
         after = (["g", "new", "x"], ["g", "new", "x/y"], 7, "1\nmore\n", b"1\n")
-        until(lambda: eval(step()) == after, SOON_S)
+        assert wait_for(lambda: eval(step()) == after, SOON_S)
         for n in range(10):
             second.sh(f"touch files/d/{n}")
             assert str(n) in eval(step())[0]  # a listing, also where the kernel does not ask for it

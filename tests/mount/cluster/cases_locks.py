@@ -14,11 +14,12 @@ import pytest
 
 from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.cluster.locking import KINDS
-from tests.mount.cluster.scripts import ORPHANS_S, holding, orphans, until
+from tests.mount.cluster.scripts import ORPHANS_S, holding, orphans
 from tests.mount.clusters import Cluster, Node
 from tests.mount.fleets import FleetClient
 from tests.mount.mounting import ROOT
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
 TIMES = sized(15, long=1000)  # of each host
@@ -182,7 +183,7 @@ def test_processes_of_two_hosts_that_wait_for_each_other(cluster: Cluster) -> No
 
 def test_the_locks_and_nameless_files_of_a_killed_daemon_end_with_its_session(cluster: Cluster) -> None:
     first, second, _ = cluster
-    until(lambda: orphans(second) == 0, ORPHANS_S)  # of other tests
+    assert wait_for(lambda: orphans(second) == 0, ORPHANS_S)  # of other tests
     second.sh("echo 0 > files/f; echo held > files/held")
     script = "def steps(): yield os.read(os.open('held', os.O_RDWR), 100)"
     with running(first, "hold", "fcntl", "files/f") as holder, holding(first, script) as step:
@@ -196,7 +197,7 @@ def test_the_locks_and_nameless_files_of_a_killed_daemon_end_with_its_session(cl
         with running(second, "hold", "fcntl", "files/f") as waiter:
             assert says(waiter) == "locked"
             assert time.monotonic() - begun < GONE_S + SPARE_S
-        until(lambda: orphans(second) == 0, ORPHANS_S)
+        assert wait_for(lambda: orphans(second) == 0, ORPHANS_S)
 
 
 def test_a_host_that_was_cut_off_can_not_write_under_the_lock_that_it_had(cluster: Cluster) -> None:

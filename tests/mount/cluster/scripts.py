@@ -3,7 +3,6 @@
 import contextlib
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -59,17 +58,6 @@ for line in sys.stdin:
             yield step
         finally:
             process.kill()  # not one that waits for a daemon: then the tests end its daemon first
-
-
-def until(condition: Any, seconds: float) -> float:
-    """Waits until it holds: a look that begins so late must find it, however long the look itself takes."""
-    begun = time.monotonic()
-    while True:
-        looked = time.monotonic() - begun
-        if condition():
-            return looked
-        assert looked < seconds, "in vain"
-        time.sleep(0.02)
 
 
 def orphans(node: Node) -> int:

@@ -2,7 +2,7 @@
 
 from aspenfs.limits import RAFT_LOG_BYTES_MAX
 from tests.mount.clusters import Node
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 WHOLE_STATE = "the log does not reach back: fetching the state"
 

@@ -23,9 +23,10 @@ from tests.mount.cluster.evaluating import Caller
 from tests.mount.clusters import WAIT_S, Cluster, Node
 from tests.mount.life import losses, residents
 from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
-from tests.mount.mounting import sleeps_in, wait_for
+from tests.mount.mounting import sleeps_in
 from tests.mount.networks import usable_network
 from tests.sizes import cases, long_only, sized
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount

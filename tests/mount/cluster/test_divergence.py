@@ -10,7 +10,8 @@ from aspenfs.kv import records
 from aspenfs.kv.types import Record
 from tests.mount.cluster.container import MOUNTED, Container
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 WELL_S = 60.0

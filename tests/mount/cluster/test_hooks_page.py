@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port, usable_network
+from tests.support.waiting import wait_for
 
 PAGE = Path(__file__).parents[3] / "docs/events/hooks.md"
 # These are typed again until the hook has acted.

@@ -16,9 +16,10 @@ import pytest
 from tests.mount import releases
 from tests.mount.clients import ClientHost, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import ROOT, alive, wait_for
+from tests.mount.mounting import ROOT, alive
 from tests.mount.networks import HostNetwork, namespaces_work
 from tests.sizes import long_only
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 pytestmark = [

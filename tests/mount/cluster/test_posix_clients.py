@@ -8,10 +8,11 @@ from typing import Final
 import pytest
 
 from tests.mount.clients import ClientHost, add_client, make_export
-from tests.mount.cluster.scripts import GRACE_S, KEPT_S, holding, until
+from tests.mount.cluster.scripts import GRACE_S, KEPT_S, holding
 from tests.mount.fleets import Fleet, catch_up, exporting_cluster
 from tests.mount.mounting import ROOT
 from tests.sizes import sized
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True
@@ -73,6 +74,6 @@ def test_a_single_node_that_has_cached_for_an_hour_shares_its_files_with_clients
                     f"{CHANGE.format('333')}; touch files/d/new kv/d/new; printf 'client ' >> files/log"
                 )
                 assert member.sh("cat files/d/f kv/d/f files/d/new kv/d/new") == "333333"
-                until(lambda: member.sh("stat -c %s files/log") == "14\n", KEPT_S + GRACE_S)
+                assert wait_for(lambda: member.sh("stat -c %s files/log") == "14\n", KEPT_S + GRACE_S)
                 assert (eval(step()), eval(step())) == ([(True, 3)] * 2, [("333", ["f", "new"])] * 2)
                 assert {host.sh("cat files/log") for host in (member, fleet[1])} == {"member client member "}

@@ -22,8 +22,9 @@ import pytest
 
 from aspenfs.host.paths import runtime_path
 from tests.features.forge.gits import PLAIN
-from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper, wait_for
+from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.mount.networks import PORT, HostNetwork, Network, usable_network
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 MEMBERS = {"a": 1, "b": 2, "c": 3}

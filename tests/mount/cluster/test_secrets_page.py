@@ -10,8 +10,8 @@ import pytest
 
 from tests.mount.cluster.sessions import ANOTHER, type_in
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.networks import Network, usable_network
+from tests.support.waiting import wait_for
 
 PAGE = Path(__file__).parents[3] / "docs/secrets/README.md"
 

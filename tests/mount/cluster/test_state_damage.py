@@ -7,8 +7,8 @@ import pytest
 
 from tests.cluster.state.old_state import compact
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.sizes import cases
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 WELL_S = 60.0

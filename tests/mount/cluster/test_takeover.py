@@ -12,8 +12,9 @@ import pytest
 
 from aspenfs import errors
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import read_pid, wait_for
+from tests.mount.mounting import read_pid
 from tests.sizes import long_only
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 

@@ -21,10 +21,11 @@ from tests.mount import forking, releases
 from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.mount.clusters import WAIT_S, Cluster
 from tests.mount.holders import ask, hold_keys, hold_status, is_locked, start
-from tests.mount.mounting import ROOT, find_keeper, sleeps_in, wait_for
+from tests.mount.mounting import ROOT, find_keeper, sleeps_in
 from tests.mount.networks import usable_network
 from tests.mount.posix.calls import error
 from tests.sizes import long_only
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 EXAMPLES = releases.COMPAT / "client-0.3.0.py.txt"

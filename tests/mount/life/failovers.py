@@ -17,7 +17,7 @@ from tests.mount.life import losses, residents, takeovers
 from tests.mount.life.files import load
 from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART, Event
 from tests.mount.life.world import ABSENT, PATIENCE_S, World
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 _NOT_EXPORTED: Final = ("reader in topics", "reader in forge", "publisher", "pusher")
 _PROGRAMS: Final = [name for name in residents.PROGRAMS if name not in _NOT_EXPORTED]

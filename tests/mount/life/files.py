@@ -19,8 +19,9 @@ from pathlib import Path
 from tests.mount.clusters import Node
 from tests.mount.life.world import PATIENCE_S, WORKERS, World
 from tests.mount.load import Job, look
-from tests.mount.mounting import BIN, ROOT, wait_for
+from tests.mount.mounting import BIN, ROOT
 from tests.mount.torture import identified, replayed
+from tests.support.waiting import wait_for
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from tests.mount.clients import ClientHost
 from tests.mount.clusters import WAIT_S
 from tests.mount.life.residents import APPEND, LATE_APPEND, LOCKED, MEMORY, NAME, WRITE, Failure
-from tests.mount.mounting import wait_for
+from tests.support.waiting import wait_for
 
 # The columns of the table.
 DEATH: Final = "the member dies or is cut off"

@@ -26,7 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.mount.mounting import ROOT, wait_for
+from tests.mount.mounting import ROOT
+from tests.support.waiting import wait_for
 
 # What a call is, as far as the promises of a takeover tell calls apart.
 PLAIN, NAME, APPEND, WRITE = "other", "name", "append", "write"

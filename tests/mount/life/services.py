@@ -13,7 +13,8 @@ from typing import Final
 from tests.mount.clusters import Node
 from tests.mount.life.administration import restart_all
 from tests.mount.life.world import PATIENCE_S, TOPIC, Broken, World, connect, together, vault
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import BIN
+from tests.support.waiting import wait_for
 
 FREE_BYTES: Final = 300 << 20  # left on each disk before keys fill it
 VALUE_BYTES: Final = 500_000

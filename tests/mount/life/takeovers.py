@@ -22,7 +22,8 @@ from tests.mount.life import residents
 from tests.mount.life.files import load
 from tests.mount.life.residents import APPEND, MEMORY, NAME, OWN, PUBLISH, SECRET, WRITE, Failure, Job
 from tests.mount.life.world import ABSENT, PATIENCE_S, World, connect, git, vault
-from tests.mount.mounting import find_tunnels, read_pid, wait_for
+from tests.mount.mounting import find_tunnels, read_pid
+from tests.support.waiting import wait_for
 
 CRASHES: Final = "crashes"
 # After a longer pause a node of a cluster may have lost its session, and with it locks and unlinked files.

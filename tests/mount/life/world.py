@@ -29,10 +29,11 @@ from tests.mount.clients import ClientHost, add_client, make_export
 from tests.mount.clusters import Cluster, Node
 from tests.mount.load import look
 from tests.mount.load_model import Directory, File, Model, Seen
-from tests.mount.mounting import BIN, Mount, wait_for
+from tests.mount.mounting import BIN, Mount
 from tests.mount.networks import IrohNetwork, usable_network
 from tests.mount.releases import Release
 from tests.mount.torture import Damaged, identified
+from tests.support.waiting import wait_for
 
 DISK_BYTES: Final = 1 << 30  # the smallest disk on which docs/reliability.md promises that deleting frees
 PATIENCE_S: Final = 300.0  # for anything that the cluster does by itself; only a failing run waits so long

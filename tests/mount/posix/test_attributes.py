@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.copying import copy_file_range
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.places import Place
 from tests.mount.posix.calls import (
     COARSE_CLOCK,
@@ -28,6 +28,7 @@ from tests.mount.posix.calls import (
     utimensat,
 )
 from tests.mount.posix.on_client import NEW_OWNER
+from tests.support.waiting import wait_for
 
 SUID, SGID, STICKY = 0o4000, 0o2000, 0o1000
 

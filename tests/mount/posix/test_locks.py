@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.mount.mounting import IS_UML, sleeps_in, wait_for
+from tests.mount.mounting import IS_UML, sleeps_in
 from tests.mount.posix.calls import error, in_child, touch
+from tests.support.waiting import wait_for
 
 F_OFD_SETLK = 37
 

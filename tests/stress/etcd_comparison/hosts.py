@@ -22,9 +22,9 @@ from hyperframe.frame import DataFrame, HeadersFrame, SettingsFrame
 from aspenfs.features.etcd.service.clients import HOST_CONNECTIONS_MAX
 from tests.features.secrets.core.auth.client_certificates import CA, DAY, Made
 from tests.mount.etcd_process import server_pid
-from tests.mount.mounting import wait_for
 from tests.mount.networks import HostNetwork
 from tests.stress.etcd_comparison.servers import ENVIRONMENT
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median, memory_mib
 from tools.harness.fixtures import new_cluster, scratch

@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from tests.mount.mounting import alive, wait_for
+from tests.mount.mounting import alive
 from tests.mount.networks import free_port
 from tests.stress.etcd_comparison.clients import python_environment
 from tests.stress.etcd_comparison.servers import ENVIRONMENT, Server
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import new_cluster, scratch
 

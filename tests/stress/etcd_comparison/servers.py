@@ -9,9 +9,10 @@ from base64 import b64encode
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.stress.vault_comparison.servers import running
+from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import new_mount, scratch
 

@@ -11,9 +11,10 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.stress.vault_comparison.answers import Reply
+from tests.support.waiting import wait_for
 
 VERSION: Final = "2.0.1"  # the table of differences and the recorded answers are this release's
 

@@ -24,7 +24,8 @@ from tests.features.forge.forges import filled, forge
 from tests.features.forge.gits import commit, git, make
 from tests.features.forge.hosted import Hosted
 from tests.features.forge.packs import commit_of
-from tests.mount.mounting import alive, wait_for
+from tests.mount.mounting import alive
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture(scope="module")

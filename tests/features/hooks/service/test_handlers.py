@@ -20,7 +20,8 @@ from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutco
 from aspenfs.features.hooks.service import host_file, program, webhook
 from aspenfs.features.hooks.service.forward import ForwardLink, ForwardTicket, new_identity
 from tests.mount.hooking import receiving
-from tests.mount.mounting import alive, wait_for
+from tests.mount.mounting import alive
+from tests.support.waiting import wait_for
 
 
 def run(*command: str, timeout_s: float = 100, value: str = "") -> DeliveryOutcome:

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock, Mock
@@ -18,6 +17,7 @@ from aspenfs.features.kv.cli import lock
 from aspenfs.features.kv.cli.lock_runner import EXIT_LOST, LockRunner
 from aspenfs.host import descendants
 from tests.control.controlled import DEADLINE_SECONDS
+from tests.support.waiting import wait_for
 
 
 class Scripted(LockRunner):
@@ -123,10 +123,9 @@ def test_no_child_outlives_the_holder_but_a_daemon_of_a_command_that_ends_by_its
             else:
                 holder.stdin.write(b"\n")
             assert holder.wait(DEADLINE_SECONDS) == code
-            deadline = time.monotonic() + DEADLINE_SECONDS
-            while is_running(child) or (number and is_running(daemon)):
-                assert time.monotonic() < deadline
-                time.sleep(0.01)
+            assert wait_for(
+                lambda: not (is_running(child) or (number and is_running(daemon))), DEADLINE_SECONDS
+            )
             assert number or is_running(daemon)
         finally:
             descendants.send(filter(is_running, (child, daemon)), signal.SIGKILL)

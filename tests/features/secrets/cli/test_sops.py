@@ -5,7 +5,6 @@ import signal
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,6 +19,7 @@ from tests.cli.calling import USAGE, Aspen
 from tests.features.secrets.core.sops.sealing import KEYS, RECIPIENTS, VECTORS, original, sealed
 from tests.mount import forking
 from tests.mount.mounting import BIN, ROOT
+from tests.support.waiting import wait_for
 
 PLAIN = "# The database\ndb:\n  user: app\n  password: hunter2   # change it\nport: 5432\n"
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -376,10 +376,7 @@ def test_nothing_is_left_if_the_command_is_asked_to_end(
     )
     program.chmod(0o755)
     process = subprocess.Popen(command("edit", str(secret)), env={**environment, "EDITOR": str(program)})
-    deadline = time.monotonic() + 30
-    while not (tmp_path / "path").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    assert wait_for(lambda: (tmp_path / "path").exists())
     text = Path((tmp_path / "path").read_text().strip())
     assert text.exists()
     process.send_signal(number)

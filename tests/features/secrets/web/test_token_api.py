@@ -22,6 +22,7 @@ from aspenfs.kv.types import put
 from aspenfs.web.server import HttpServer
 from tests.features.secrets.core.cores import Secrets
 from tests.features.topics.core.lone_node import Node
+from tests.support.waiting import until
 
 PUBLISH, GROUP = "topics/t/publish", "topics/t/groups/g/"
 
@@ -114,11 +115,6 @@ class World(Node):
     def pass_time(self, seconds):
         self.clock.advance_ms(int(seconds * 1000))
         trio.lowlevel.current_clock().jump(seconds)
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 – the condition has no event
-        await trio.sleep(0.002)
 
 
 def in_world(test):

@@ -9,10 +9,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.service.audit.copies import copy_records
-from tests.cluster.store.store_cluster import until
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.service.audit.place import Place
+from tests.support.waiting import until
 
 
 def device(path):

@@ -17,9 +17,9 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.audit.records import AuditRecord
 from aspenfs.features.secrets.service.audit.trail import AuditTrail, files
 from aspenfs.limits import KIB
-from tests.cluster.store.store_cluster import until
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.service.audit.place import FILE_BYTES, Place
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -114,9 +114,7 @@ def test_a_damaged_file_does_not_stop_the_trail(place: Place, damage: bytes) -> 
 async def synced(trail: AuditTrail) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(trail.run)
-        with trio.fail_after(20):
-            while trail.synced != trail.head:  # noqa: ASYNC110 – a thread changes it
-                await trio.sleep(0.01)
+        await until(lambda: trail.synced == trail.head, 20)
         nursery.cancel_scope.cancel()
 
 
@@ -163,9 +161,7 @@ def test_a_file_that_somebody_replaces_is_left_and_that_is_logged(
         record(trail)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trail.run)
-            with trio.fail_after(20):
-                while "replaced" not in caplog.text:  # noqa: ASYNC110 – a thread changes it
-                    await trio.sleep(0.01)
+            await until(lambda: "replaced" in caplog.text, 20)
             nursery.cancel_scope.cancel()
         record(trail)
         assert place.findings(trail.head.link) == ["record 3 is missing"]

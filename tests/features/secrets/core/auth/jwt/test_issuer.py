@@ -8,6 +8,7 @@ from aspenfs.features.secrets.core.auth.jwt.config import is_safe_url
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import Node, configured
 from tests.features.secrets.issuer import Issuer, SigningKey
+from tests.support.waiting import until
 from tests.web.self_signed import make
 
 DISCOVERY = "/.well-known/openid-configuration"
@@ -73,8 +74,7 @@ async def test_only_one_login_waits_for_an_issuer_that_hangs():
         with trio.fail_after(30):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(node.login, issuer.token())
-                while not issuer.requests:  # noqa: ASYNC110 – a thread counts them
-                    await trio.sleep(0.01)
+                await until(lambda: issuer.requests)
                 assert await node.login(issuer.token())
                 assert await node.refuses(SigningKey().sign(issuer.claims()))
                 issuer.running.set()

@@ -13,6 +13,7 @@ from tests.features.secrets.core.auth.jwt.nodes import Node, configured
 from tests.features.secrets.issuer import CLIENT_ID, Issuer, SigningKey
 from tests.outgoing.certificates import private_ca
 from tests.outgoing.proxy import proxying
+from tests.support.waiting import until
 
 BACK = "http://localhost:8250/oidc/callback"
 PAGE = "https://aspen.example.net/back"
@@ -173,8 +174,7 @@ async def test_callbacks_that_wait_for_the_provider_are_bounded():
             async with trio.open_nursery() as nursery:
                 for _ in range(EXCHANGES_MAX):
                     nursery.start_soon(callback, node, back | {"code": "guessed"})
-                while issuer.requests["/token"] < EXCHANGES_MAX:  # noqa: ASYNC110 – a thread counts them
-                    await trio.sleep(0.01)
+                await until(lambda: issuer.requests["/token"] >= EXCHANGES_MAX)
                 with pytest.raises(errors.Overloaded):
                     await callback(node, back)
                 nursery.cancel_scope.cancel()

@@ -1,0 +1,34 @@
+"""Waits for a condition that has no event: `wait_for` blocks, and `until` is its form for trio."""
+
+import time
+from collections.abc import Callable
+
+import trio
+
+DEADLINE_S = 60.0  # enough for a busy machine; only a failing test waits it out
+
+
+def wait_for(condition: Callable[[], object], seconds: float = DEADLINE_S) -> bool:
+    """Polls until `condition` holds; False if a poll that begins after `seconds` fails too."""
+    begun = time.monotonic()
+    while True:
+        waited_s = time.monotonic() - begun
+        if condition():
+            return True
+        if waited_s >= seconds:
+            return False
+        time.sleep(min(max(0.02, waited_s / 5), 0.2))  # many polls cost a request to each daemon
+
+
+async def until(
+    condition: Callable[[], object], seconds: float = DEADLINE_S, *, pause_max_s: float = 0.01, what: str = ""
+) -> None:
+    """Polls until `condition` holds, and fails the test after `seconds` of trio's clock, real or virtual.
+
+    The pause between polls grows from 1 ms. A test of a race bounds it, to act before the next message.
+    """
+    begun = trio.current_time()
+    while not condition():
+        waited_s = trio.current_time() - begun
+        assert waited_s < seconds, f"timed out after {seconds} s: {what or condition}"
+        await trio.sleep(min(max(0.001, waited_s / 10), pause_max_s))
