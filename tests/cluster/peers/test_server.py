@@ -44,7 +44,9 @@ async def connect(client: Node, server: Node) -> links.OutgoingChannel:
     table = {server.id: server.row, client.id: Row(())}
     client.network.set_members(table)
     server.network.set_members(table)
-    return await links.PeerLink(client.network, server.id, LinkKind.MESSAGES, int)._connect()
+    channel = await links.PeerLink(client.network, server.id, LinkKind.MESSAGES, int)._connect()
+    channel.dial_back = lambda: None  # the server asks for it after a second
+    return channel
 
 
 @in_trio

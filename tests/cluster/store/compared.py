@@ -113,6 +113,7 @@ class ComparedCluster(StoreCluster):
         for store in stores:
             await store.committed(store.revision)
             await store.applied(store.revision)
+        await evaluated_by_all(stores)
 
     async def settled_but(self, node: int) -> None:
         """As `settled`, without that one."""
