@@ -436,6 +436,32 @@ def test_lost_pages_land_neither_on_later_bytes_nor_without_an_earlier_change(ch
     with_holder(test, "wsync")
 
 
+@pytest.mark.parametrize("case", ["slow clock", "old mtime", "during the replay"])
+def test_a_replay_never_overwrites_a_later_write_of_another_host(case: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        file, before = await database(a, 0), await a.tree.getattr(ino)
+        other = await b.tree.open(ino, os.O_RDWR, CALLER)
+        for offset in reversed(range(50)):
+            await file.write(offset, b"a")
+        a.store.cut = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+        if case == "during the replay":
+            a.store.go_on()
+            while not a.tree.gate.error_count:  # noqa: ASYNC110
+                await trio.sleep(0.0001)
+        elif case == "slow clock":
+            b.host.volume.now = lambda: before.mtime_ns - 1
+        await other.write(0, b"b")
+        if case == "old mtime":
+            await b.tree.setattr(ino, SetAttr(mtime_ns=before.mtime_ns), CALLER)
+        await other.sync(False)
+        a.store.go_on()
+        await trio.sleep(5)
+        assert await other.read(0, 1) == b"b"
+
+    with_holder(test, "wsync")
+
+
 def test_a_steady_writer_keeps_only_its_uncommitted_pages() -> None:
     async def test(a: Mount, b: Mount, ino: int) -> None:
         file, kept = await database(a, 0), a.tree.gate.replay._writes
@@ -445,6 +471,7 @@ def test_a_steady_writer_keeps_only_its_uncommitted_pages() -> None:
             assert 0 < len(kept) < 150
         await file.sync(False)
         assert not kept
+        assert not a.tree.gate.replay._own
 
     with_holder(test, "wsync")
 

@@ -22,13 +22,12 @@ KEPT_BYTES_MAX: Final = 64 * KIB  # of one write: pages are smaller, and a copy 
 
 
 class _Write(NamedTuple):
-    """A write in the ledger. While no other host changes the file, its mtime is between the two times."""
+    """A write in the ledger."""
 
     ino: int
     offset: int
     data: bytes
-    mtime_before_ns: int
-    returned_ns: int
+    ctime_before_ns: int
 
 
 @dataclass(slots=True)
@@ -50,21 +49,31 @@ class WriteReplay:
         self._files: dict[int, deque[_Progress]] = {}
         for number, write in self._writes.items():
             self._files.setdefault(write.ino, deque()).append(_Progress(number))
+        # The ctimes that a file has had since its first kept write, unless another host has caused them.
+        self._own: dict[tuple[int, int], None] = self._volume.table("files.own ctimes")
+        writer.before_txn.append(self._check_ctime)
         self._last_number = max(self._writes, default=0)
         self._other_changes: dict[int, int] = {}  # inode -> the position of its last one
         self.running: dict[int, Signal] = {}
 
     def before_write(self, ino: int) -> int:
-        """Returns the file's mtime, for `keep`. Raises Stale."""
+        """Returns the file's ctime, for `keep`. Raises Stale."""
         self._drop_committed(ino)
-        return self._volume.opened(ino).mtime
+        return self._volume.opened(ino).ctime
 
-    def keep(self, ino: int, offset: int, data: bytes, mtime_before_ns: int) -> None:
+    def _check_ctime(self, ino: int, ctime_ns: int, next_ns: int) -> None:
+        """Ends a replay at another host's change. The transaction compares the inode, so none comes later."""
+        if (ino, ctime_ns) in self._own:
+            self._own[ino, next_ns] = None
+        elif ino in self.running:
+            raise errors.Lost(f"inode {ino} has changed since this host lost its writes")
+
+    def keep(self, ino: int, offset: int, data: bytes, ctime_before_ns: int) -> None:
         """Keeps a write that is about to return."""
         if self._other_changes.get(ino, 0) <= self._volume.store.ahead.settled:
             self._last_number = number = self._last_number + 1
-            returned_ns = max(self._volume.now(), mtime_before_ns)
-            self._writes[number] = _Write(ino, offset, bytes(data), mtime_before_ns, returned_ns)
+            self._own.setdefault((ino, ctime_before_ns), None)
+            self._writes[number] = _Write(ino, offset, bytes(data), ctime_before_ns)
             kept, run = self._files.setdefault(ino, deque()), self._buffer.runs.get(ino)
             self._note_accepted(kept, run)
             kept.append(_Progress(number, run))
@@ -93,6 +102,9 @@ class WriteReplay:
         self._other_changes = {ino: at for ino, at in self._other_changes.items() if at > settled}
         for ino in list(self._files):
             self._drop_committed(ino)
+        for ino, ctime_ns in [state for state in self._own if state[0] not in self.running]:
+            if not (kept := self._files.get(ino)) or ctime_ns < self._writes[kept[0].number].ctime_before_ns:
+                del self._own[ino, ctime_ns]
 
     def _drop_committed(self, ino: int) -> None:
         if (kept := self._files.get(ino)) is None or ino in self.running:
@@ -125,11 +137,6 @@ class WriteReplay:
 
     async def _replay(self, ino: int) -> None:
         kept, writes, volume = self._files.get(ino), self._writes, self._volume
-        if not kept:
-            return
-        first, last = writes[kept[0].number], writes[kept[-1].number]
-        if not first.mtime_before_ns <= volume.opened(ino).mtime <= last.returned_ns:
-            return
         while kept and self._files.get(ino) is kept:  # a write that was under way may still join them
             offset, data = writes[kept[0].number].offset, bytearray()
             while kept and writes[kept[0].number].offset == offset + len(data) < offset + CHUNK_BYTES_MAX:

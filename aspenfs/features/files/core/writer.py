@@ -9,7 +9,7 @@ write is planned again, so an append always goes to the real end of the file. `w
 when to write.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -151,10 +151,13 @@ class _Plan:
 
 
 class FileWriter:
-    """Writes to the files of one volume."""
+    """Writes to the files of one volume. Before each transaction it calls the functions of `before_txn` with
+    the inode's number, its ctime and its next ctime. They may refuse the write.
+    """
 
     def __init__(self, volume: Volume, content: FileContent) -> None:
         self.volume, self.store, self.content, self.chunks = volume, volume.store, content, volume.chunks
+        self.before_txn: list[Callable[[int, int, int], None]] = []
 
     async def write(self, ino: int, offset: int | None, data: bytes, fence: Fence = None) -> int:
         """Writes all of `data` at `offset`, or at the end if that is None (O_APPEND). Returns the offset
@@ -206,8 +209,8 @@ class FileWriter:
             if plan is None:
                 return [await self._write_halves(ino, inode, pieces[0], fence, is_reserved)]
             starts, operations, references, allocated, size, sealed = plan
-            # Never before the last change, so that a search for newer files finds this write.
-            written = max(pieces[len(starts) - 1].time, inode.ctime)
+            # After the last change, so that a search for newer files and a replay notice this write.
+            written = max(pieces[len(starts) - 1].time, inode.ctime + 1)
             edits: list[Edit] = [patch(MTIME, TIMES2(written, written))]
             if size > inode.size:
                 edits.append(patch(SIZE, I64(size)))
@@ -218,6 +221,8 @@ class FileWriter:
             operations.append(merge(key, *edits))
             charges = growth_charges(inode, allocated)
             try:
+                for check in self.before_txn:
+                    check(ino, inode.ctime, written)
                 result = await self.volume.write(
                     ino, same, operations, charges, fence, is_reserved=is_reserved
                 )

@@ -175,12 +175,12 @@ class WriteBarrier:
         is_kept = (
             is_read_back and len(data) <= KEPT_BYTES_MAX and fence is None and not self._delegations.nowsync
         )
-        mtime = self.replay.before_write(ino) if is_kept else 0
+        ctime = self.replay.before_write(ino) if is_kept else 0
         await self._write_buffer.write(
             tasks, ino, offset, data, fence, appends=appends, cached=cached, may_defer=may_defer
         )
         if is_kept:
-            self.replay.keep(ino, offset, data, mtime)
+            self.replay.keep(ino, offset, data, ctime)
         else:
             self.replay.note_other_change(ino)
         if ino in self._write_buffer.runs:
