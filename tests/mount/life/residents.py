@@ -257,6 +257,7 @@ class Renamer(Program):
     def __init__(self, job: Job, name: str, tree: str) -> None:
         super().__init__(job, name, tree)
         self.directory = os.open(".", os.O_RDONLY)
+        self._unclosed = ""  # a new file whose write or close has failed
 
     def change(self, state: dict[str, bytes | None]) -> Iterator[dict[str, bytes | None]]:
         for _ in range(self.rng.randint(1, 6)):
@@ -264,9 +265,11 @@ class Renamer(Program):
             files = sorted(name for name, data in state.items() if data is not None)
             if len(files) < 3:
                 yield state | {fresh: b""}
+                self._unclosed = fresh
                 with self.opened(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, NAME, WRITE) as descriptor:
                     yield (state := state | {fresh: fresh.encode()})
                     self.call(WRITE, os.write, descriptor, fresh.encode())
+                self._unclosed = ""
                 continue
             one, other = self.rng.sample(files, 2)
             rest = {name: data for name, data in state.items() if name != one}
@@ -294,6 +297,10 @@ class Renamer(Program):
         return found.keys() <= names and set(found.values()) <= contents
 
     def sync(self) -> None:
+        if self._unclosed and os.path.exists(self._unclosed):  # or a later rename reports its loss
+            with self.opened(self._unclosed, os.O_RDONLY) as descriptor:
+                self.call(WRITE, os.fsync, descriptor)
+        self._unclosed = ""
         self.call(NAME if NAME in self.job.defers else WRITE, os.fsync, self.directory)
 
     def look(self) -> dict[str, bytes | None]:
