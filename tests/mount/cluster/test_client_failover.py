@@ -306,6 +306,15 @@ def test_a_secret_that_is_released_before_a_crashed_client_reconnects_is_not_sto
     assert scene.host.sh(f"cat {path}") == "old"
 
 
+def test_the_fsync_of_a_directory_reports_a_creation_that_may_be_lost(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare(
+        *("mkdir('d')", "d = open('d', O_RDONLY)", "open('d/a', O_WRONLY | O_CREAT)", "fsync(d)"),
+        *("mkdir('e')", "e = open('e', O_RDONLY)", "open('e/a', O_WRONLY | O_CREAT)"),
+    )
+    scene.kill()
+    assert caller("fsync(d)", "fsync(e)", "fsync(e)") == "ok EIO ok"
+
+
 @long_only
 def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = open('a', O_RDWR)")

@@ -99,7 +99,9 @@ class RemoteFiles:
         for other in file.sharers():
             self._sync_errors.setdefault(other.number, error)
         self._lost_inodes[file.key] = self._has_loss = self._is_record_old = True
-        if len(self._lost_inodes) > LOST_INODES_MAX:
+        if file.is_new and isinstance(error, errors.Lost):
+            self._lost_inodes[FILES, file.inode.parent] = False
+        while len(self._lost_inodes) > LOST_INODES_MAX:
             del self._lost_inodes[next(iter(self._lost_inodes))]
         self.update_ledger()
         file.inode.table.mount.invalidate_data(file.inode.ino)
@@ -111,6 +113,17 @@ class RemoteFiles:
             error = error or errors.Lost(_CHANGES_LOST)
         self._is_record_old |= error is not None
         return error
+
+    async def sync_directory(self, ino: int) -> None:
+        """Commits the names in a directory of files/. Raises Lost once if a new file's may be lost."""
+        for file in [one for one in self.by_number.values() if one.is_new and one.inode.parent == ino]:
+            if file.late_error is None and file.number in self.by_number:
+                with suppress(errors.AspenError):  # `keep_error` has it
+                    await file.flush()
+        await self.link.run_call(RemoteCall("sync", ()))
+        if self._lost_inodes.pop((FILES, ino), None) is not None:
+            self._is_record_old = True
+            raise errors.Lost("a new file in this directory may have been lost with a member")
 
     def allow_rename(self, inode: RemoteInode) -> bool:
         """Records that a program has received the inode's error, or has emptied the file. Returns False if
@@ -264,6 +277,16 @@ def _fields(lock: Lock) -> tuple[int, bool, bool, int, int, int]:
     return lock.owner, lock.is_flock, lock.is_exclusive, lock.start, lock.end, lock.pid
 
 
+class RemoteDirectory(OpenFile):
+    """An open directory of files/."""
+
+    def __init__(self, files: RemoteFiles, ino: int) -> None:
+        self._files, self._ino = files, ino
+
+    async def sync(self, data_only: bool) -> None:
+        await self._files.sync_directory(self._ino)
+
+
 class RemoteFile(OpenFile):
     """A file that is open at a member under the handle `number`.
 
@@ -294,7 +317,7 @@ class RemoteFile(OpenFile):
         has_loss = self.late_error is not None
         return (
             self.number,
-            self.flags,
+            self.flags & ~os.O_CREAT if self.synced_by else self.flags,  # see `is_new`
             self._opener,
             self.needs_flush,
             self._has_lost_lock,
@@ -332,6 +355,12 @@ class RemoteFile(OpenFile):
     def is_unsynced(self) -> bool:
         return self.accepted_by > self.synced_by
 
+    @property
+    def is_new(self) -> bool:
+        """Whether its creation may not be committed. Only a CREATE has O_CREAT, and with O_EXCL it waits."""
+        is_created = self.key[0] == FILES and self.flags & (os.O_CREAT | os.O_EXCL) == os.O_CREAT
+        return is_created and not self.synced_by
+
     def drop_content(self) -> None:
         self.content = None
         self._files.with_content.pop(self, None)
@@ -342,10 +371,10 @@ class RemoteFile(OpenFile):
 
     def lose_changes(self) -> None:
         """Reports a loss through every descriptor of the file, since a program may sync through any."""
-        self.synced_by = self.accepted_by
         if self.late_error is None:
             self._files.note_loss("files", self.inode)
         self._files.keep_error(self, errors.Lost(_CHANGES_LOST))
+        self.synced_by = self.accepted_by
         for file in self.sharers():
             file.fail_late(errors.Lost(_CHANGES_LOST))
 

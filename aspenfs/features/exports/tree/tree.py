@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.exports.core.export import KV, SECRETS, TREES, ExportPath
+from aspenfs.features.exports.core.export import FILES, KV, SECRETS, TREES, ExportPath
 from aspenfs.features.exports.core.protocol import ENTRIES_MAX, XATTR_PREFIX
-from aspenfs.features.exports.tree.files import RemoteFile
+from aspenfs.features.exports.tree.files import RemoteDirectory, RemoteFile
 from aspenfs.features.exports.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
 from aspenfs.features.exports.tree.link import RemoteCall
 from aspenfs.features.exports.tree.remote import LISTED_NAMES_MAX, RemoteExport
@@ -347,6 +347,9 @@ class RemoteTree(Tree):
                     raise
                 return await self._open(ino, flags)  # the member has gone between the two
         return file
+
+    def open_directory(self, ino: int, description: Any = None) -> OpenFile | None:
+        return RemoteDirectory(self._files, ino) if self._inodes.tree == FILES else None
 
     async def _open(self, ino: int, flags: int) -> RemoteFile:
         inode, opened = self._inodes.find(ino), list[RemoteFile]()
