@@ -8,6 +8,7 @@ import mmap
 import os
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -46,6 +47,8 @@ SHELL_COMMANDS = {
     "exec 3>$f; echo a >&3; echo b >&3; exec 3>&-": [AB],
     "sed s/old/a/ $f > $f": [A],
     "exec 9>$f; flock 9; echo a > $f; exec 9>&-": [A],
+    "{ echo a > /dev/stdout; } > $f": [A],
+    "{ sh -c 'echo a; kill $$'; :; } > $f; ! sync $f": [],
     "cat big > $f # new": [BIG],
     ": > $f # new": [b""],
     "cat $f > /dev/null; : >> $f; : <> $f": [],
@@ -329,7 +332,58 @@ def test_touching_a_large_key_keeps_the_history_of_the_others(site):
     assert (site.history(path), level >= SHARED_VALUES) == ([OLD, A], True)
 
 
+@on("alone", long=["member", "client"])
+def test_sqlite_keeps_a_commit_by_truncation_when_it_is_killed(site):
+    script = """import os, sqlite3
+db = sqlite3.connect('$f', isolation_level=None)
+db.executescript('pragma journal_mode=truncate; pragma synchronous=normal; create table t as values (1), (2)')
+keeps_the_journal_open = db.execute('select * from t')
+db.execute('insert into t values (3)'), os.kill(os.getpid(), 9)"""
+    assert sh(f'{PYTHON} "{script}"; sqlite3 $f "select count(*) from t"', site.fresh(None)) == b"3\n"
+
+
+@on("client")
+def test_a_truncation_yields_to_a_later_value_that_has_grown_since(site):
+    path = site.fresh()
+    with opened(path, REPLACE):
+        sh("echo a > $f; echo b >> $f", site.member.mountpoint / "kv" / path.name)
+    assert site.history(path) == [OLD, A, AB]
+
+
 # --- readers ---
+
+
+@on("alone", long=["member", "client"])
+@pytest.mark.parametrize("checkpoint", ["restart", "truncate"])
+def test_sqlite_reads_what_another_connection_has_written_to_its_log(site, checkpoint):
+    path = site.fresh(None)
+    with closing(sqlite3.connect(path, isolation_level=None)) as one, closing(sqlite3.connect(path)) as other:
+        one.executescript("pragma synchronous=off; pragma journal_mode=wal; create table t as select 0 x")
+        for count, total in ((5, 5), (4, 9)):
+            one.executescript("update t set x = x + 1;" * count)
+            if checkpoint == "restart":
+                os.chown(f"{path}-wal", 0, 0)  # as each new connection of root does
+            assert other.execute("select x from t").fetchall() == [(total,)]
+            one.executescript(f"pragma wal_checkpoint({checkpoint})")
+
+
+@on("member", "client")
+def test_a_reader_that_seeks_follows_the_edits_of_its_own_value_only(site):
+    path = site.fresh(b"aaaa")
+    with opened(path, os.O_WRONLY) as editor:
+        os.pwrite(editor, b"a", 0)
+        with opened(path) as file:
+            with mmap.mmap(file, 0, mmap.MAP_PRIVATE, mmap.PROT_READ) as mapping:
+                assert os.pread(file, 1, 1) == b"a"
+                os.pwrite(editor, b"bbbbbb", 0), path.chmod(0o600)
+                assert (mapping[:], os.pread(file, 1, 2)) == (b"bbbb", b"b")
+            site.put(path, b"ccc"), os.pwrite(editor, b"ccc", 3)
+            assert os.pread(file, 1, 4) == b"b"
+
+
+@on("alone", long=["member", "client"])
+def test_a_script_reads_its_temporary_file_back_through_a_second_descriptor(site):
+    assert sh("exec 3>$f 4<$f; rm $f; echo a >&3; cat <&4", site.fresh(None)) == A
 
 
 @on("member", "client", "member secret", "client secret")

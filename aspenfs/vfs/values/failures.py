@@ -20,10 +20,11 @@ class Failures:
 
     def __init__(self, table: Tables, clock: Clock) -> None:
         self._clock, self._facts = clock, table("values.failures")
-        self.inodes: dict[int, None] = table("values.failed")  # that no fsync(2) has reported
+        # The inodes whose failure no fsync(2) has reported, and whether it stops a rename.
+        self.inodes: dict[int, bool] = table("values.failed")
 
-    def note(self, inode: int) -> None:
-        self.inodes[inode] = None
+    def note(self, inode: int, *, stops_rename: bool = True) -> None:
+        self.inodes[inode] = stops_rename or self.inodes.get(inode, False)
         if len(self.inodes) > LOST_INODES_MAX:
             del self.inodes[next(iter(self.inodes))]
 

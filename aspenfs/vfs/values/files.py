@@ -12,10 +12,13 @@ O_DRAFT: Final = 1 << 30
 
 
 class Value(NamedTuple):
-    """The content of a file. `is_edit` means that its last change was a write in place."""
+    """The content of a file. `is_edit` means that its last change was a write in place. Versions of a key
+    with the same `origin` differ only by such writes; 0 is unknown.
+    """
 
     content: bytes
     is_edit: bool = False
+    origin: int = 0
 
 
 class Draft(Protocol):

@@ -7,7 +7,7 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.descriptors import Thread
-from aspenfs.vfs.values.files import KeyFile, ValueFile
+from aspenfs.vfs.values.files import KeyFile, Value, ValueFile
 from aspenfs.vfs.values.kernel_view import CLAIM_NS, KernelView
 from aspenfs.vfs.values.reader import Reader
 from aspenfs.vfs.values.shared import Shared
@@ -26,6 +26,7 @@ class ValueHandle(OpenFile):
     reader: Reader | None = None
     needs_quiet = False  # no invalidation may come during its claim (`KernelView.show`)
     lock_owner: int | None = None
+    has_jumped = False  # it reads at random, as a database does, and so must see each edit
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class ValueHandle(OpenFile):
         """Writes its state into the ledger. `in_full` is for a handover, and includes a large value."""
         reader = self.reader and self.reader.describe(is_key=self.is_key, in_full=in_full)
         state = self.flags, self.thread, self.uid, self.lock_owner, reader, self._describe_writer()
-        self.shared.records[self.handle] = state
+        self.shared.records[self.handle] = *state, self.has_jumped
 
     def _describe_writer(self) -> Any:
         return None
@@ -98,7 +99,7 @@ class ValueHandle(OpenFile):
             data = await self.target.read(offset, size)
         else:
             goes_on = 0 < offset == reader.position < reader.size and not (reader.is_loose or self.writes)
-            if self.is_key and not goes_on:
+            if self.is_key and (self.has_jumped or not goes_on):
                 reader = await self._choose_value(reader, offset, request)
             if reader.content is None and offset < reader.size:
                 raise errors.Lost(
@@ -112,22 +113,30 @@ class ValueHandle(OpenFile):
         return data
 
     async def _choose_value(self, reader: Reader, offset: int, request: int) -> Reader:
-        view = self.view
+        view, jumps = self.view, offset != reader.position
+        if jumps and reader.position >= 0 and not self.has_jumped:
+            self.has_jumped = True
+            self.record()
+        # Another writer may have emptied and refilled a database's log. An empty value has no part to keep.
+        wants_newest = (jumps and self.has_jumped and self.writes) or not (offset or reader.size)
         if not (offset or self.shared.host.sees_locks):
             is_behind = reader.start < 0 and (await self.target.load()).content != reader.content
             has_draft = len(view.handles) > 1 and view.may_have_unlocked_draft
             if (is_behind or has_draft) and await view.notice_lock(self.thread):
                 self.loosen()
-            elif reader.start < 0 and not (is_behind or reader.is_loose):
+            elif reader.start < 0 and not (is_behind or reader.is_loose or wants_newest):
                 return reader
-        if reader.begins_again(offset, request):
+        if wants_newest or reader.begins_again(offset, request):
             self.end_claim()
             await view.wait_for(lambda other: other.is_written)
-            content = view.share(self, (await self.target.load()).content)
-            reader = self.reader = Reader(content, len(content))
+            reader = self.begin_reading(await self.target.load())
         else:
             await self.follow()
         return reader
+
+    def begin_reading(self, value: Value) -> Reader:
+        self.reader = Reader(self.view.share(self, value.content), len(value.content), value.origin)
+        return self.reader
 
     async def follow(self) -> None:
         """Lets the reader of a key go on in the newest value, if that continues its own."""
@@ -136,17 +145,19 @@ class ValueHandle(OpenFile):
                 newest, size = await self.target.load(), reader.size
             except (errors.Stale, errors.Lost):  # the key is gone, and nothing continues it
                 return
-            reader.follow(newest, writes=self.writes)
+            is_same_size = len(newest.content) == size
+            reader.follow(newest, takes_edits=self.writes or self.has_jumped or is_same_size)
             if reader.size != size:
                 self.record()
 
-    async def newest(self, loaded: bytes | None) -> bytes:
+    async def newest(self, loaded: Value | None) -> Value:
         """Returns the target's value. Only that of a key can have changed since it was `loaded`."""
-        return (await self.target.load()).content if self.is_key or loaded is None else loaded
+        return await self.target.load() if self.is_key or loaded is None else loaded
 
     async def read_pages(self, offset: int, size: int) -> bytes:
         """Reads for the kernel's pages, which all open files of the inode share."""
-        view, content = self.view, await self.newest(None if self.reader is None else self.reader.content)
+        view, own = self.view, None if self.reader is None else self.reader.content
+        content, _, origin = await self.newest(None if own is None else Value(own))
         claimant = None if self.writes else view.claimant()
         if self.reader is not None:
             self.reader.uses_pages = True
@@ -154,6 +165,8 @@ class ValueHandle(OpenFile):
             if view.handles[-1].is_outdated(content):  # programs then use read(2)
                 raise errors.InvalidArgument("the kernel's pages belong to another version of this file")
         elif claimant and claimant.reader and claimant.reader.content not in (None, content):
+            if 0 != origin == claimant.reader.origin:  # a mapping shows edits at once
+                return content[offset : offset + size]
             content = claimant.reader.content or b""
             if not view.has_old_pages:
                 view.has_old_pages = True

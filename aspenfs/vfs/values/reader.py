@@ -14,14 +14,15 @@ class Reader:
     `content` is None if only the previous daemon had it. `start` is the offset of the pass's first read, or
     -1, and `request` the kernel's number for that read. `is_finished` means that the last byte was read, and
     `has_met_end` that a read has returned nothing. If it `is_loose`, the next read begins a new pass.
+    `origin` is that of its `Value`. `position` is where the last read has ended, or -1 after a takeover.
     """
 
     start, position, request = -1, 0, 0
     is_finished = has_met_end = is_loose = uses_pages = False
     _checksum: int | None = None
 
-    def __init__(self, content: bytes | None, size: int) -> None:
-        self.content, self.size = content, size
+    def __init__(self, content: bytes | None, size: int, origin: int = 0) -> None:
+        self.content, self.size, self.origin = content, size, origin
 
     def begins_again(self, offset: int, request: int) -> bool:
         """Whether a read begins a new pass. A successor may get the first read of a pass a second time."""
@@ -30,16 +31,19 @@ class Reader:
         is_at_start = not offset or offset == self.start < self.size
         return is_at_start and self.start >= 0 and request != self.request
 
-    def follow(self, newest: Value, *, writes: bool) -> None:
+    def follow(self, newest: Value, *, takes_edits: bool) -> None:
         """Goes on in the newest value of a key, if that continues this one or is an edit of it."""
         content = newest.content
         if content is self.content:
+            self.origin = newest.origin
             return
         if self.content is None:
             continues = zlib.crc32(content[: self.size]) == self._checksum
         else:
             continues = content.startswith(self.content)
-        if continues or (newest.is_edit and (writes or self.has_met_end or len(content) == self.size)):
+        is_edit = takes_edits and 0 != newest.origin == self.origin
+        if continues or is_edit or (newest.is_edit and self.has_met_end):
+            self.origin = newest.origin
             self.content, self.size, self._checksum = content, len(content), None
 
     def advance(self, offset: int, count: int, request: int) -> bool:
@@ -59,10 +63,12 @@ class Reader:
         if content is not None and self.size > _RECORDED_BYTES_MAX and not in_full:
             self._checksum = self._checksum or zlib.crc32(content)
             content = None
-        return content, self.size, self._checksum, self.start, self.request, self.is_finished, self.is_loose
+        progress = self.start, self.request, self.is_finished, self.is_loose
+        return content, self.size, self._checksum, *progress, self.origin
 
     @classmethod
     def adopt(cls, description: tuple[Any, ...]) -> "Reader":
-        reader = cls(*description[:2])
+        reader = cls(*description[:2], *description[7:8])
+        reader.position = -1
         reader._checksum, reader.start, reader.request, reader.is_finished, reader.is_loose = description[2:7]
         return reader

@@ -9,7 +9,7 @@ from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, request_of
 from aspenfs.vfs.values.descriptors import Thread
-from aspenfs.vfs.values.files import O_DRAFT, ValueFile
+from aspenfs.vfs.values.files import O_DRAFT, Value, ValueFile
 from aspenfs.vfs.values.handle import ValueHandle
 from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.kernel_view import CLAIM_NS, WAIT_NS_MAX, KernelView
@@ -45,19 +45,23 @@ class WholeValues:
         """Returns the kernel's open file for a tree's, which has its handle. Releases that on failure."""
         now_ns = self.host.clock.monotonic_ns()
         try:
-            content = b"" if flags & os.O_ACCMODE else (await target.load()).content
+            value = Value(b"") if flags & os.O_ACCMODE else await target.load()
             is_first = inode not in self.views
             handle = self._new_handle(inode, target, flags, caller.pid, caller.uid, now_ns)
             view = handle.view
             try:
-                if is_first and not handle.writes and self._sizes.is_certain(inode, len(content), now_ns):
-                    self._add_reader(handle, content, now_ns)
+                if (
+                    is_first
+                    and not handle.writes
+                    and self._sizes.is_certain(inode, len(value.content), now_ns)
+                ):
+                    self._add_reader(handle, value, now_ns)
                 else:
                     async with view.turn():
                         if isinstance(handle, WriterHandle):
                             await self._open_writer(handle, request_of(caller), now_ns + WAIT_NS_MAX)
                         else:
-                            await self._open_reader(handle, content, now_ns + WAIT_NS_MAX)
+                            await self._open_reader(handle, value, now_ns + WAIT_NS_MAX)
             except errors.AspenError:
                 self._remove(handle)
                 raise
@@ -81,25 +85,25 @@ class WholeValues:
         handle.handle = target.handle
         return handle
 
-    def _add_reader(self, handle: ValueHandle, content: bytes, now_ns: int) -> None:
-        handle.reader = Reader(handle.view.share(handle, content), len(content))
-        handle.claim_ends_ns = now_ns + CLAIM_NS if content and not handle.writes else 0
+    def _add_reader(self, handle: ValueHandle, value: Value, now_ns: int) -> None:
+        handle.begin_reading(value)
+        handle.claim_ends_ns = now_ns + CLAIM_NS if value.content and not handle.writes else 0
         handle.view.handles.append(handle)
 
-    async def _open_reader(self, handle: ValueHandle, content: bytes, end_ns: int) -> None:
+    async def _open_reader(self, handle: ValueHandle, value: Value, end_ns: int) -> None:
         view, clock = handle.view, self.host.clock
 
         def is_in_the_way(other: ValueHandle) -> bool:
-            return other.writes or other.is_outdated(content)
+            return other.writes or other.is_outdated(value.content)
 
-        content = await handle.newest(content)
+        value = await handle.newest(value)
         may_be_locked = view.claimed_ns(is_in_the_way) or view.may_have_unlocked_draft
         if may_be_locked and await view.notice_lock(handle.thread):
-            content = await handle.newest(content)
+            value = await handle.newest(value)
         while await view.wait_for(is_in_the_way, end_ns):
-            content = await handle.newest(content)
-        self._add_reader(handle, content, clock.monotonic_ns())
-        await view.show(handle, content)
+            value = await handle.newest(value)
+        self._add_reader(handle, value, clock.monotonic_ns())
+        await view.show(handle, value.content)
 
     async def _open_writer(self, handle: WriterHandle, request: int, end_ns: int) -> None:
         view, flags, mtime_ns = handle.view, handle.flags, 0
@@ -120,7 +124,7 @@ class WholeValues:
         if handle.is_key and flags & os.O_ACCMODE == os.O_RDWR:
             tree = self.inodes.locate(view.inode)[0]
             handle.direct_io = self.host.maps_direct_io or self._coherence.bypasses_page_cache(tree)
-            self._add_reader(handle, b"" if flags & os.O_TRUNC else (await handle.target.load()).content, 0)
+            self._add_reader(handle, Value(b"") if flags & os.O_TRUNC else await handle.target.load(), 0)
         else:
             view.handles.append(handle)
         self.writers.add(handle)
@@ -251,7 +255,8 @@ class WholeValues:
         for writer in self._writers_of(inode):
             if writer.is_written:
                 await writer.store()
-        self.failures.check(inode)
+        if self.failures.inodes.get(inode):
+            self.failures.check(inode)
 
     async def sync(self) -> None:
         for writer in list(self.writers):
@@ -276,7 +281,7 @@ class WholeValues:
         now_ns = self.host.clock.monotonic_ns()
         handle = self._new_handle(inode, target, flags, thread, uid, now_ns)
         handle.direct_io, handle.lock_owner = target.direct_io, lock_owner
-        handle.reader = reader and Reader.adopt(reader)
+        handle.reader, handle.has_jumped = reader and Reader.adopt(reader), any(record[6:7])
         handle.view.handles.append(handle)
         if isinstance(handle, WriterHandle):
             self.writers.add(handle)

@@ -36,7 +36,8 @@ class WriterHandle(ValueHandle):
     writing_thread = 0  # of the last write; the mount sets it
     _authors: tuple[int, ...] = ()
     _last_thread = 0
-    _is_killed = _is_busy = False
+    _is_killed = is_busy = False
+    _is_editor = False  # it began with an edit, as for a database's journal, whose truncation is a commit
     _error: errors.AspenError | None = None
     _timer: Signal | None = None
 
@@ -57,13 +58,13 @@ class WriterHandle(ValueHandle):
     @asynccontextmanager
     async def _alone(self) -> AsyncIterator[None]:
         """Keeps other calls and the timer from the draft, and then records the state."""
-        while self._is_busy:
+        while self.is_busy:
             await self.view.wait_changed()
-        self._is_busy, before = True, self._describe_writer()
+        self.is_busy, before = True, self._describe_writer()
         try:
             yield
         finally:
-            self._is_busy = False
+            self.is_busy = False
             if self.is_written and self.draft_size is None:  # its tree has stored or refused it
                 self._end_draft()
             if self._describe_writer() != before and self.handle in self.shared.records:
@@ -77,11 +78,18 @@ class WriterHandle(ValueHandle):
 
     def _describe_writer(self) -> Any:
         flags = self.is_written, self.may_begin, self.is_reused, self._is_killed, self._error is not None
-        return self.draft_size is not None, self.process, self._authors, tuple(self.earlier), flags
+        return (
+            self.draft_size is not None,
+            self.process,
+            self._authors,
+            tuple(self.earlier),
+            (*flags, self._is_editor),
+        )
 
     def adopt(self, description: Any) -> None:
         self.process, self._authors, self.earlier, flags = description[1:5]
         self.may_begin, self.is_reused, self._is_killed, has_failed = flags[1:5]
+        self._is_editor = any(flags[5:6])
         if has_failed:
             self._fail(errors.Lost(NOT_STORED))
         elif self.draft_size is not None and (flags[0] or self.draft_size) and not self._is_killed:
@@ -116,7 +124,7 @@ class WriterHandle(ValueHandle):
 
     def end_truncation(self) -> None:
         """Lets readers go on with the old value, if there is one, since the truncating call has returned."""
-        if not (self.is_written or self._is_busy or self.flags & os.O_CREAT):  # only a CREATE has that flag
+        if not (self.is_written or self.is_busy or self.flags & os.O_CREAT):  # only a CREATE has that flag
             self.end_claim()
 
     async def truncate(self, size: int, caller: Caller) -> bool:
@@ -127,7 +135,7 @@ class WriterHandle(ValueHandle):
         async with self._alone():
             if size and self._error is not None:
                 raise self._error.with_traceback(None)
-            if size and self.is_key and self.draft_size is None:
+            if (size or self._is_editor) and self.is_key and self.draft_size is None:
                 self.may_begin = False
                 return False
             async with self._changing_draft(thread, size):
@@ -155,6 +163,7 @@ class WriterHandle(ValueHandle):
                 async with self._changing_draft(thread, offset + len(data)):
                     target.request, target.appends = request, appends
                     return await self._draft.write(offset, data)
+            self._is_editor |= bool(offset and self.reader and not (self._ended_count or appends))
         await self.view.store_drafts()
         target.request, target.appends = request, appends
         try:
@@ -218,7 +227,7 @@ class WriterHandle(ValueHandle):
         host, steps_left = self.shared.host, _TIMER_STEPS
         while timer is self._timer:
             await host.tasks.wait(timer, _TIMER_STEP_S)
-            if timer is self._timer and self.is_written and not (self._is_busy or host.is_paused()):
+            if timer is self._timer and self.is_written and not (self.is_busy or host.is_paused()):
                 steps_left -= 1
                 if steps_left <= 0:
                     await self.store_quietly()
@@ -281,8 +290,19 @@ class WriterHandle(ValueHandle):
         self.end_truncation()
         async with self._alone():
             if self._error is not None or (self.draft_size is not None and await self._is_last_close(thread)):
+                if not self.is_written:
+                    await self._wait_for_written()
                 await self._store()
         await self.target.flush(thread)
+
+    async def _wait_for_written(self) -> None:
+        """Lets other drafts go first, so that a truncation yields to them. One that was written through
+        /dev/stdout is stored only at its RELEASE.
+        """
+        view = self.view
+        await view.wait_for(lambda other: other.is_written)
+        while any(isinstance(one, WriterHandle) and one.is_written and one.is_busy for one in view.handles):
+            await view.wait_changed()
 
     async def _is_last_close(self, thread: int) -> bool:
         """Whether no descriptor is left that could add to the draft. It also notices a killed writer."""
@@ -291,6 +311,8 @@ class WriterHandle(ValueHandle):
         if (process in known or not self.is_written) and closer.is_being_killed():
             self._is_killed = True  # until another process goes on writing
             self._end_draft()
+        elif self._is_killed and process == self.process:  # its script goes on, and may ask with `sync`
+            self.shared.failures.note(self.view.inode, stops_rename=False)
         if self._is_killed:
             return False
         is_held = None
@@ -327,7 +349,7 @@ class WriterHandle(ValueHandle):
 
     async def finish(self) -> None:
         """Ends the draft at RELEASE, if no FLUSH was recognised as the last."""
-        if self.draft_size is not None or self._is_busy:
+        if self.draft_size is not None or self.is_busy:
             await self.store_quietly()
         if self._is_killed or self._error is not None:
             self._draft.discard()

@@ -492,6 +492,8 @@ class ClientCall:
         with suppress(errors.AspenError):  # the file is open, and a read reports the error
             attr = await self._attr(known)
             is_read = flags & os.O_ACCMODE == os.O_RDONLY and (wants_content or target.direct_io)
+            if is_read and isinstance(target, KeyFile):  # the client takes the mtime for the content's origin
+                is_read = (await target.load()).origin == attr.mtime_ns
             if is_read and attr.size <= protocol.CONTENT_BYTES_MAX:
                 content = await target.read(0, protocol.CONTENT_BYTES_MAX + 1)
                 content = content if len(content) <= protocol.CONTENT_BYTES_MAX else None

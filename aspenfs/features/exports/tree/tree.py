@@ -377,6 +377,8 @@ class RemoteTree(Tree):
             file.checked_at_s = self._link.now_s()
         elif isinstance(file, RemoteSecret) and call.entries and not flags & os.O_TRUNC:
             file.size = call.entries[0][1].size
+        if isinstance(file, RemoteKey) and call.entries:  # with another origin, no content comes along
+            file.origin = call.entries[0][1].mtime_ns
         file.direct_io, file.keep_cache, file.needs_flush, content = call.result
         if call.order >= inode.changed_by or not self.checks_paths:
             file.content = content

@@ -31,7 +31,7 @@ class RemoteKey(RemoteValue, KeyFile):
     """A member of release 0.3.0 has no calls for whole values, and empties a key before it is written."""
 
     checked_at_s = float("-inf")
-    _is_edit = False
+    _is_edit, origin = False, 0  # of `content`
 
     def _check_member(self) -> None:
         if not self._link.has_values:
@@ -39,13 +39,13 @@ class RemoteKey(RemoteValue, KeyFile):
 
     async def load(self) -> Value:
         if self.content is not None:
-            return Value(self.content, self._is_edit)
+            return Value(self.content, self._is_edit, self.origin)
 
         def done(call: RemoteCall) -> None:
             if call.error is None:
                 call.result = Value(*call.result) if call.name == "load" else Value(call.result)
                 if call.order >= self.inode.changed_by and self.number in self._files.by_number:
-                    self.content, self._is_edit = call.result
+                    self.content, self._is_edit, self.origin = call.result
                     self._files.count_content(self)
 
         try:

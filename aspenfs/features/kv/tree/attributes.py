@@ -7,6 +7,7 @@ time, it sends `stamp(now)` along with the value.
     mtime             ns since the epoch; by default the record's revision as ns, so that a change is
                       still seen as a change
     ctime, atime      only if they differ from mtime; a ctime that equals it marks an edit in place
+    origin            the mtime of the last replacement; valid only with a ctime, which a replacement removes
     opened            when a provisional file was opened, in ns; with the key it gives the inode number
     type              "symlink": the value is the target
     x.NAME            the extended attribute user.NAME, with NAME decoded as Latin-1, which maps every byte;
@@ -38,6 +39,7 @@ MTIME: Final = "mtime"
 ATIME: Final = "atime"
 CTIME: Final = "ctime"
 OPENED: Final = "opened"
+ORIGIN: Final = "origin"
 TYPE: Final = "type"
 SYMLINK: Final = "symlink"
 XATTR: Final = "x."
@@ -67,6 +69,13 @@ def edit_stamp(time_ns: int) -> dict[str, int | bytes | str]:
 
 def is_edited(record: Record) -> bool:
     return CTIME in record.attributes and record.attributes[CTIME] == record.attributes.get(MTIME)
+
+
+def origin_of(record: Record) -> int:
+    """Returns a time that a value keeps through edits and changes of attributes, until it is replaced."""
+    attributes = record.attributes
+    name = ORIGIN if CTIME in attributes and ORIGIN in attributes else MTIME
+    return int_attribute(attributes, name, record.mod_revision)
 
 
 def overwrite(key: bytes, value: bytes, time_ns: int) -> Operation:

@@ -11,7 +11,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.kv.tree import provisional
-from aspenfs.features.kv.tree.attributes import edit_stamp, is_edited, stamp, times
+from aspenfs.features.kv.tree.attributes import CTIME, ORIGIN, edit_stamp, is_edited, origin_of, stamp, times
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
 from aspenfs.kv.keys import KEYS
@@ -61,6 +61,8 @@ async def edit(
         await space.store.require_level(SHARED_VALUES)  # or the history keeps the value once more
     # A client repeats its call at another member, and goes on. This proposal must not land after that.
     is_fenced = (not request and not space.store.alone and not appends) or unless_since_ns is not None
+    if changes.get(CTIME):
+        changes = {**changes, ORIGIN: origin_of(space.content(inode))}
     locks, has_edits, edits = space.locks, bool(edits), (*edits, set_attributes(changes))
     fence = None if locks is None else locks.fence(inode)
     retry = Retry()
@@ -77,7 +79,7 @@ async def edit(
                 provisional.abandon(space, inode)  # others have removed it since
             space.inodes.set_orphan(inode, edited)
             return revision
-        if unless_since_ns not in (None, times(record)[1]) and not is_edited(record):
+        if unless_since_ns is not None and _is_replaced(record, unless_since_ns):
             return 0
         key = inode.key
         if is_fenced:
@@ -91,6 +93,11 @@ async def edit(
         )
         if result is not None:
             return result.revision
+
+
+def _is_replaced(record: Record, mtime_ns: int) -> bool:
+    """Whether a key has been replaced since it had this mtime."""
+    return times(record)[1] != mtime_ns and (not is_edited(record) or origin_of(record) > mtime_ns)
 
 
 def _edited(record: Record, edits: Sequence[Edit]) -> Record:
@@ -138,7 +145,7 @@ class KVFile(KeyFile):
 
     async def load(self) -> Value:
         record = self.space.content(self.inode)
-        return Value(record.value, is_edited(record))
+        return Value(record.value, is_edited(record), origin_of(record))
 
     async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
         space, edits = self.space, (cut(0), append(content))

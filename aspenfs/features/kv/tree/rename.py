@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import CTIME, MTIME, OPENED, times
+from aspenfs.features.kv.tree.attributes import CTIME, MTIME, OPENED, ORIGIN, origin_of, times
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
     MARKERS,
@@ -228,7 +228,7 @@ def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: i
             if key.startswith(KEYS):
                 attributes[MTIME] = times(record)[1]  # or a time that came from the revision would change
                 if not source.directory:
-                    attributes[CTIME] = now_ns
+                    attributes[CTIME], attributes[ORIGIN] = now_ns, origin_of(record)
             puts.append(put(target, record.value, record.lease, attributes))
             filled.add(target)
     gone = [key for source in sources for key, _ in source.items]
