@@ -425,8 +425,9 @@ def test_an_append_that_ends_with_a_page_is_seen_and_each_open_file_reports_its_
             await one.flush()
         a.store.go_on()
         late = await a.mounted.open(b"f")
-        with pytest.raises(errors.NoQuorum):
-            await other.sync(False)
+        for file in (other, one):  # a flush does not use the error up
+            with pytest.raises(errors.NoQuorum):
+                await file.sync(False)
         assert a.mount.invalidated == [ino]
         for file in (one, other, late):
             await close(file)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 def _fault(where: str) -> str:
     path = Path(os.environ["ASPEN_STATE_DIR"]).with_name("fault")
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError, ValueError):  # a RELEASE can arrive while the file is still empty
         wanted, how, *times = path.read_text().split()
         if wanted == where:
             left = int(*times or [1]) - 1
