@@ -27,6 +27,7 @@ from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.value_host import value_host
 from aspenfs.features.exports.core.export import SNAPSHOTS, TREES, Export
+from aspenfs.features.exports.core.protocol import SLOW
 from aspenfs.features.exports.service.link import WAIT_S, MemberLink
 from aspenfs.features.exports.tree.remote import RemoteExport
 from aspenfs.features.exports.tree.snapshots import RemoteSnapshots
@@ -237,7 +238,7 @@ class Client:
                 await self._link.detach()
                 self._is_unmounted = True
         for file in self._remote.files.by_number.values():
-            if hands_over and file.unanswered:
+            if hands_over and not SLOW.issuperset(file.unanswered.values()):
                 file.lose_changes()
         self._remote.files.update_ledger()
 

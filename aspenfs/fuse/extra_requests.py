@@ -18,10 +18,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import pyfuse3
-import trio
 
 from aspenfs.fuse.operations import Operations, errors_to_errno
-from aspenfs.fuse.raw import Handler, RawRequest
+from aspenfs.fuse.raw import Handler, RawRequest, Uninterruptible
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.permissions import in_group
@@ -66,7 +65,7 @@ class ExtraRequests:
         self.fs: FileSystem = operations.fs
 
     def handlers(self) -> Mapping[int, Handler]:
-        """Returns the handlers by opcode, each shielded from cancellation."""
+        """Returns the handlers by opcode."""
         handlers = {
             FALLOCATE: self.fallocate,
             LSEEK: self.lseek,
@@ -76,7 +75,7 @@ class ExtraRequests:
             STATX: self.statx,
             STATFS: self.statfs,
         }
-        return {opcode: partial(_shielded, errors_to_errno(handler)) for opcode, handler in handlers.items()}
+        return {opcode: Uninterruptible(errors_to_errno(handler)) for opcode, handler in handlers.items()}
 
     async def _done(self, fh: int) -> None:
         """Syncs the file after a change if the mount has `-o sync`."""
@@ -130,13 +129,6 @@ class ExtraRequests:
         """Answers STATFS. pyfuse3 would pass it on without its inode, which selects the quota."""
         size, blocks, free, inodes, inodes_free = await self.fs.statfs(request.inode)
         return _STATFS_OUT.pack(blocks, free, free, inodes, inodes_free, size, NAME_BYTES_MAX, size)
-
-
-async def _shielded(handler: Handler, request: RawRequest) -> bytes:
-    payload = b""
-    with trio.CancelScope(shield=True):
-        payload = await handler(request)
-    return payload
 
 
 def _entry_out(entry: pyfuse3.EntryAttributes) -> bytes:

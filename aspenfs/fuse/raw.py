@@ -8,6 +8,8 @@ import errno
 import logging
 import struct
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -43,6 +45,16 @@ Handler = Callable[[RawRequest], Awaitable[bytes]]
 # A synchronous handler, which saves the cost of a task. It returns None to leave the request to the
 # `Handler`.
 FastPath = Callable[[RawRequest], bytes | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Uninterruptible:
+    """A `Handler` that only the end of the session cancels, and no signal to its caller."""
+
+    handler: Handler
+
+    def __call__(self, request: RawRequest) -> Awaitable[bytes]:
+        return self.handler(request)
 
 
 class RawCalls:
@@ -100,10 +112,10 @@ class RawCalls:
         return True
 
     async def _serve(self, request: RawRequest, scope: trio.CancelScope) -> None:
-        payload, error = b"", errno.EINTR
+        handler, payload, error = self._handlers[request.opcode], b"", errno.EINTR
         try:
-            with scope:
-                payload = await self._handlers[request.opcode](request)
+            with nullcontext() if isinstance(handler, Uninterruptible) else scope:
+                payload = await handler(request)
                 error = 0
         except pyfuse3.FUSEError as refused:
             error = refused.errno

@@ -38,6 +38,8 @@ _OPEN, _READ, _WRITE, _SETXATTR, _REMOVEXATTR, _SETLKW = 14, 15, 16, 21, 24, 33
 _LEFT_TO_SUCCESSOR: Final = _UNANSWERED | {32, _SETLKW, 44, 46}
 # LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, OPENDIR, GETLK, STATX
 _READS: Final = frozenset({1, 3, 5, 15, 17, 22, 23, 27, 31, 52})
+# FALLOCATE and both COPY_FILE_RANGEs can be repeated, and end with a sync under O_DSYNC or `-o sync`.
+_SLOW: Final = _READS | {43, 47, 53}
 # The changes of names, and where their names begin: SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK,
 # CREATE, RENAME2.
 _NAMES_AT: Final = {6: 0, 8: 16, 9: 8, 10: 0, 11: 0, 12: 8, 13: 8, 35: 16, 45: 16}
@@ -122,7 +124,7 @@ class Slots:
 
     def _only_reads(self, number: int, header: tap.FuseInHeader) -> bool:
         if header.opcode != _OPEN:
-            return header.opcode in _READS or header.unique in self._syncing
+            return header.opcode in _SLOW or header.unique in self._syncing
         flags = struct.unpack_from("=I", self._memory, self._offset(number) + tap.ARGUMENTS)[0]
         return not flags & (os.O_ACCMODE | os.O_TRUNC)
 

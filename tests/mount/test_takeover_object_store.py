@@ -70,6 +70,9 @@ def test_calls_wait_for_their_upload_through_restarts_of_member_and_client(scene
             scene.waiter(node, opened % ("closed", 0), put, "close(f)"),
             scene.waiter(node, opened % ("log", "O_APPEND | O_DSYNC"), f"count = {put}"),
         ]
+        for call in ("posix_fallocate(f, 0, 1)", "copy_file_range(g, f, 1, 0, 1) and None"):
+            first = opened % (call[:4], 0), put, "g = open(f'/proc/self/fd/{f}', O_RDONLY)"
+            waiters.append(scene.waiter(node, *first, opened % (call[:4], "O_DSYNC"), call))
         idle += [scene.caller(node, opened % (name, 0), put) for name in ("a", "b")]
     scene.restart(scene.member)
     scene.client.sh("ls files")
@@ -77,7 +80,7 @@ def test_calls_wait_for_their_upload_through_restarts_of_member_and_client(scene
     calls = ["close(f)", "fsync(open(f'/proc/self/fd/{f}', O_RDONLY))"] * 2
     waiters += map(Caller.begin, idle, calls)
     assert scene.client.sh("echo on > kv/a; cat kv/a") == "on\n"
-    assert [caller.has_result(0.05) for caller in waiters] == [False] * len(waiters)
+    assert [caller.has_result(0.05) and caller.result() for caller in waiters] == [False] * len(waiters)
     scene.mend()
     assert [caller.result() for caller in waiters] == ["ok"] * len(waiters)
     assert set(scene.member.sh("stat -c %s files/*").split()) == {str(SIZE)}

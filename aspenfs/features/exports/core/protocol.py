@@ -234,7 +234,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
 # A client does not wait for these. So the member begins no later call before they have ended.
 ORDERED: Final = frozenset({"write_behind", "reopen", "release", "discard", "forget", "detach"})
 # In files/ these may wait for an object store. So a restart does not wait for them, and they are repeated.
-SLOW: Final = frozenset({"open", "read", "flush", "fsync"})
+SLOW: Final = frozenset({"open", "read", "flush", "fsync", "allocate", "copy"})
 LOCK_WAIT: Final = "wait_for_lock"
 
 

@@ -228,6 +228,9 @@ class ClientChannel(PeerChannel):
         if wire.name in ("flush", "fsync"):
             opened = self.session.handles.get(wire.arguments[0])
             return opened is not None and opened.target.is_sync_repeatable
+        if wire.name in ("allocate", "copy"):
+            opened = self.session.handles.get(wire.arguments[2 if wire.name == "copy" else 0])
+            return opened is not None and bool(opened.flags & os.O_DSYNC)
         return wire.name in protocol.SLOW and not (wire.name == "open" and wire.arguments[2] & os.O_TRUNC)
 
     def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
