@@ -22,11 +22,11 @@ import pytest
 
 from aspenfs.features.exports.core import credentials
 from tests.mount import releases
-from tests.mount.life.world import git
 from tests.mount.mounting import BIN, Mount
 from tests.mount.networks import free_port
 from tests.sizes import cases
 from tests.support.waiting import wait_for
+from tools.stress_runs.life_episodes.world import git
 
 SECOND, THIRD = "d8a8600", "909ee45"
 # The stored tokens, certificates and trash begin to expire after nine years.

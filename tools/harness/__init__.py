@@ -1,4 +1,4 @@
-"""The harness of `tools/bench` and `tools/stress`, whose runs are in tests/bench and tests/stress.
+"""The harness of `tools/bench` and `tools/stress`, whose runs are in tools/benchmarks and tools/stress_runs.
 
 `dispatch` is the command line, `fixtures` starts what a run needs, and `figures` measures and reports.
 """

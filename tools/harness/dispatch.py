@@ -1,6 +1,6 @@
 """The command line of `tools/bench NAME` and `tools/stress NAME`, and the clean-up after a run.
 
-A run is a module of tests/bench/ or tests/stress/ with `add_arguments(parser)` and `run(arguments)`, which
+A run is a module of its tool's folder (`FOLDERS`) with `add_arguments(parser)` and `run(arguments)`, which
 may return an exit code. Its docstring is its help. `QUICK`, if it has one, holds the options of its smallest
 size. If it sets `PASSES_ON`, the words that its parser does not know are in `arguments.rest`. This module
 imports only the standard library, because it starts under the system's Python.
@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 
 ROOT = Path(__file__).resolve().parents[2]
+FOLDERS = {"bench": "benchmarks", "stress": "stress_runs"}
 CLEANUP = ExitStack()  # unwound when the run ends, however it ends
 STOPPED = (KeyboardInterrupt, SystemExit)  # what Ctrl-C and SIGTERM raise in a run
 
@@ -26,14 +27,14 @@ def summaries(tool: str) -> dict[str, str]:
     """Returns the first line of each run's docstring, by the run's name. It imports none of them."""
     return {
         path.stem.replace("_", "-"): ast.get_docstring(ast.parse(path.read_bytes())).partition("\n")[0]
-        for path in sorted((ROOT / "tests" / tool).glob("*.py"))
+        for path in sorted((ROOT / "tools" / FOLDERS[tool]).glob("*.py"))
         if b"\ndef add_arguments(" in path.read_bytes()
     }
 
 
 def load(tool: str, name: str) -> tuple[ModuleType, argparse.ArgumentParser]:
     """Imports a run, and builds the parser of its options."""
-    module = importlib.import_module(f"tests.{tool}.{name.replace('-', '_')}")
+    module = importlib.import_module(f"tools.{FOLDERS[tool]}.{name.replace('-', '_')}")
     parser = argparse.ArgumentParser(
         f"tools/{tool} {name}",
         description=module.__doc__,

@@ -94,8 +94,8 @@ def connect(mount: Mount) -> ControlClient:
 
 
 def start_peer(name: str, stack: ExitStack = CLEANUP, **variables: str) -> Peer:
-    """Starts a peer by its script in tests/bench/peers/, with this environment. Exits if it fails."""
-    script = ROOT / "tests/bench/peers" / f"{name}.sh"
+    """Starts a peer by its script in tools/benchmarks/peers/, with this environment. Exits if it fails."""
+    script = ROOT / "tools/benchmarks/peers" / f"{name}.sh"
     if not script.exists():
         sys.exit(f"unknown peer {name}: there is no {script}")
     path, environment = scratch(stack=stack) / name, os.environ | variables

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from tests.mount import forking, releases
-from tests.mount.life.run import EPISODES, NEED_CLIENTS, NEED_IROH, Life
 from tests.sizes import long_only, sized
+from tools.stress_runs.life_episodes.run import EPISODES, NEED_CLIENTS, NEED_IROH, Life
 
 SEED = 4
 SLOW = {"trickle", "idle", "rotate", "fill", "handover", "crash"}  # each takes up to a minute by itself

@@ -11,7 +11,7 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.web.connection import HttpPeer
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.cores import Secrets
-from tests.stress.vault_comparison import answers, intended, openapi, recorded
+from tools.stress_runs.vault_comparison import answers, intended, openapi, recorded
 
 
 @in_trio

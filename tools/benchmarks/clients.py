@@ -1,0 +1,350 @@
+"""Measures client mounts: beside their member's own mount and sshfs, and 200 of them without kernels.
+
+`mounts` has a cluster of one node. Its clients and sshfs connect directly, and through a relay that delays
+each direction by half of each of --delays. Round trips are the time that a delay adds, divided by the delay.
+`fleet` has three members, whose sessions each read a key and a secret every second, as `cat` would.
+"""
+
+import argparse
+import multiprocessing
+import os
+import random
+import shutil
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from aspenfs.cluster.peers import addresses, frames
+from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.daemon.cache_expiry import TICK_S
+from aspenfs.features.exports.core import credentials
+from aspenfs.features.exports.core.export import Export
+from aspenfs.features.exports.core.protocol import FRAME_BYTES_MAX, Attach
+from aspenfs.features.exports.service import dial
+from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.mount.clusters import Cluster, Node
+from tests.mount.networks import free_port
+from tests.support.waiting import wait_for
+from tools.benchmarks.cpu import keeper_of
+from tools.harness.figures import (
+    cpu_s,
+    interleaved,
+    median,
+    median_ratio,
+    memory_mib,
+    new_samples,
+    print_table,
+    save,
+)
+from tools.harness.fixtures import DEADLINE_S, connect, new_cluster, start_peer
+
+QUICK = "--rounds 1 --seconds 0.2 --mib 4 --delays 2 --sessions 6"
+MIB = bytes(range(256)) * 4096
+FILES = 100  # of the small ones, which are also what is listed
+
+
+def in_process(stack: ExitStack, work: Callable[..., object], *arguments: object) -> int:
+    process = multiprocessing.get_context("fork").Process(target=trio.run, args=(work, *arguments))
+    process.start()
+    stack.callback(process.join)
+    stack.callback(process.kill)
+    return process.pid
+
+
+# --- mounts ---
+
+
+async def relay(port: int, target: str, delay_s: float) -> None:
+    """Passes connections on. It delays their bytes, and does not limit how many are under way."""
+
+    async def one_way(source: trio.SocketStream, sink: trio.SocketStream, scope: trio.CancelScope) -> None:
+        sending, waiting = trio.open_memory_channel(4096)
+
+        async def write() -> None:
+            async for due_s, data in waiting:
+                # The loop's timers count whole milliseconds, so the last one is slept in a finer way.
+                await trio.sleep_until(due_s - 0.001)
+                time.sleep(max(0, due_s - trio.current_time()))  # noqa: ASYNC251
+                await sink.send_all(data)
+            scope.cancel()
+
+        async with trio.open_nursery() as nursery, sending:
+            nursery.start_soon(write)
+            while data := await source.receive_some(1 << 20):
+                await sending.send((trio.current_time() + delay_s / 2, data))
+
+    async def serve(near: trio.SocketStream) -> None:
+        try:
+            async with (
+                near,
+                await trio.open_tcp_stream(*addresses.parse(target)[:2]) as far,
+                trio.open_nursery() as nursery,
+            ):
+                nursery.start_soon(one_way, near, far, nursery.cancel_scope)
+                nursery.start_soon(one_way, far, near, nursery.cancel_scope)
+        except* (trio.BrokenResourceError, OSError):
+            pass  # an end has gone
+
+    await trio.serve_tcp(serve, port, host="127.0.0.1")
+
+
+def delayed(stack: ExitStack, target: str, delay_ms: float) -> str:
+    if not delay_ms:
+        return target
+    in_process(stack, relay, port := free_port(), target, delay_ms / 1000)
+    return f"127.0.0.1:{port}"
+
+
+def rate(seconds: float, work: Callable[[int], object]) -> float:
+    count, begun = 0, time.monotonic()
+    while (spent := time.monotonic() - begun) < seconds or not count:
+        work(count)
+        count += 1
+    return count / spent
+
+
+def read(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    while os.read(descriptor, len(MIB)):
+        pass
+    os.close(descriptor)
+
+
+def write(path: Path, data: bytes, count: int = 1, *, syncs: bool = False) -> None:
+    with path.open("wb", buffering=0) as file:
+        for number in range(count):
+            file.write(number.to_bytes(8, "big") + data[8:])  # no two chunks are the same
+        if syncs:
+            os.fsync(file.fileno())
+
+
+def seconds_of(work: Callable[[], object]) -> float:
+    begun = time.monotonic()
+    work()
+    return time.monotonic() - begun
+
+
+def workloads(place: Path, source: Path, arguments: argparse.Namespace) -> dict[str, float]:
+    """Measures in the empty directory `place`. `source` is the same directory at the server, from where the
+    files come that the mount has not seen yet.
+    """
+    seconds, mib, figures = arguments.seconds, arguments.mib, {}
+    for name in ("known", "unknown"):
+        (source / name).mkdir()
+        for number in range(FILES):
+            (source / name / str(number)).write_bytes(os.urandom(1024))
+    known, count = place / "known", FILES // 5
+    os.stat(place / "unknown")
+    figures["read an unknown file, ms"] = (
+        seconds_of(lambda: [read(place / f"unknown/{n}") for n in range(count)]) * 1000 / count
+    )
+    os.listdir(known)
+    figures["read a listed file, ms"] = (
+        seconds_of(lambda: [read(known / str(n)) for n in range(count)]) * 1000 / count
+    )
+    figures["create a file, ms"] = (
+        seconds_of(lambda: [write(place / f"new{n}", MIB[:1024]) for n in range(count)]) * 1000 / count
+    )
+    path = str(known / "0")
+    figures["stat of a known name, /s"] = rate(2 * seconds, lambda _: os.stat(path))
+    figures["list 100 names, /s"] = rate(seconds, lambda _: os.listdir(known))
+    figures["ls -l of 100 names, /s"] = rate(seconds, lambda _: [entry.stat() for entry in os.scandir(known)])
+    figures["write with fsync, MiB/s"] = mib / seconds_of(
+        partial(write, place / "large", os.urandom(len(MIB)), mib, syncs=True)
+    )
+    descriptor = os.open(place / "large", os.O_RDONLY)
+    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+    os.close(descriptor)
+    figures["read, MiB/s"] = mib / seconds_of(partial(read, place / "large"))
+    return figures
+
+
+def mounts(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
+    rows, memory = new_samples(), {}
+    with ExitStack() as stack:
+        cluster = new_cluster(1, stack=stack).start()
+        member, own = cluster[1], cluster[1].mountpoint / "files"
+        open_secrets(cluster)
+        make_export(member)
+        places, hosts = {"member": (own, own)}, {}
+        for delay_ms in (0, *arguments.delays):
+            address = delayed(stack, cluster.network.advertise(1), delay_ms)
+            line = member.aspen(
+                "client", "add", "all", f"c{delay_ms}", "--address", address, "--quiet"
+            ).decode()
+            host = stack.enter_context(closing(ClientHost(1, cluster.network, deadline_s=DEADLINE_S)))
+            hosts[f"client {delay_ms} ms"] = host.attach(line)
+            places[f"client {delay_ms} ms"] = host.mountpoint / "files", own
+            if not arguments.without_sshfs:
+                port = str(free_port())
+                through = delayed(stack, f"127.0.0.1:{port}", delay_ms).partition(":")[2]
+                path = start_peer("sshfs", stack, PORT=port, DIAL_PORT=through).path
+                places[f"sshfs {delay_ms} ms"] = path, path.with_suffix(".state") / "data"
+        for number, name in interleaved(places, arguments.rounds):
+            place, source = (top / f"{number}-{name}" for top in places[name])
+            place.mkdir()
+            for workload, figure in workloads(place, source, arguments).items():
+                rows[workload][name].append(figure)
+            shutil.rmtree(source)
+        time.sleep(4 * TICK_S * arguments.seconds)  # a client at rest returns freed memory
+        for name, host in hosts.items():
+            pids = host.pid, keeper_of(host)
+            memory[name] = {
+                "daemon, resident": memory_mib(host.pid, field="VmRSS"),
+                "its peak": memory_mib(host.pid, field="VmHWM"),
+            }
+            memory[name] |= {
+                "keeper, resident": memory_mib(pids[1], field="VmRSS"),
+                "both, anonymous": memory_mib(*pids),
+            }
+    ratios, trips = defaultdict(dict), defaultdict(dict)
+    for workload, row in rows.items():
+        for delay_ms in (0, *arguments.delays):
+            client = row[f"client {delay_ms} ms"]
+            if "MiB" in workload and not arguments.without_sshfs:
+                ratios[f"{workload}, to sshfs"][f"{delay_ms} ms"] = median_ratio(
+                    client, row[f"sshfs {delay_ms} ms"]
+                )
+            elif workload.endswith(", /s"):
+                ratios[f"{workload}, to the member"][f"{delay_ms} ms"] = median_ratio(client, row["member"])
+            elif workload.endswith(", ms") and delay_ms:
+                added = (far - near for far, near in zip(client, row["client 0 ms"], strict=True))
+                trips[workload.removesuffix(", ms")][f"{delay_ms} ms"] = median(added) / delay_ms
+    return {"mounts": rows, "a client's ratio": ratios, "round trips": trips, "a client's MiB": memory}
+
+
+# --- the fleet ---
+
+
+async def session(line: str, rounds: Any, task_status: trio.TaskStatus[None]) -> None:
+    """Sends the calls of a client whose programs read a key and a secret every second."""
+    given = credentials.decode(line.encode())
+    authorities = await dial.fetch_authorities(given.addresses[0], given.fingerprints)
+    greeting = Attach(os.urandom(16), given.token, given.export, "bench", "")
+    stream, attached, _ = await dial.attach(given.addresses[0], authorities, greeting)
+
+    async def call(
+        name: str, *arguments: object, path: object = ()
+    ) -> tuple[object, tuple[int, bytes] | None]:
+        await stream.send([frames.encode(PeerFrameType.REQUEST, (1, name, arguments, path))])
+        while True:
+            for kind, payload in map(frames.split, await stream.receive(FRAME_BYTES_MAX)):
+                if kind == PeerFrameType.ANSWER:
+                    result, entries = frames.unpack(payload)[1]
+                    return result, entries[0][:2] if entries else None
+                assert kind in (PeerFrameType.PONG, PeerFrameType.NOTICE), frames.unpack(payload)
+
+    task_status.started()
+    await trio.sleep_until(due_s := trio.current_time() + random.random())
+    while True:
+        for root in Export.from_fields(attached.export).paths:  # the names have expired since the last time
+            _, directory = await call("getattr", (0, root.id))
+            _, file = await call("lookup", directory, b"value")
+            path = [
+                (~int.from_bytes(root.id, "big"), root.names[-1], directory[0]),
+                (directory[0], b"value", file[0]),
+            ]
+            opened, _ = await call(
+                "open", file, 1, os.O_RDONLY, True, path=path if root.names == [b"app"] else ()
+            )
+            assert opened[3] == b"hunter2"
+            await call("release", 1)
+        await stream.send([frames.encode(PeerFrameType.PING, (0,))])
+        rounds.value += 1
+        await trio.sleep_until(due_s := due_s + 1)
+
+
+async def sessions(lines: list[str], rounds: object) -> None:
+    async with trio.open_nursery() as nursery:
+        for line in lines:
+            await nursery.start(session, line, rounds)
+
+
+def put_ms(node: Node, seconds: float) -> list[float]:
+    """Times puts at 100 a second, which leaves the CPUs to the sessions."""
+    times_ms, end = [], time.monotonic() + seconds
+    with connect(node) as client:
+        while (begun := time.monotonic()) < end:
+            client.call("kv.txn", then=[{"op": "put", "key": b"bench", "value": bytes(256)}])
+            times_ms.append((time.monotonic() - begun) * 1000)
+            time.sleep(0.01)
+    return sorted(times_ms)
+
+
+def with_sessions(cluster: Cluster, lines: list[str], seconds: float) -> dict[str, float]:
+    pids, rounds = [node.pid for node in cluster], multiprocessing.Value("q", 0)
+    with ExitStack() as stack:
+        generator = in_process(stack, sessions, lines, rounds)
+        assert wait_for(lambda: sum(node.figure("clients_connected") for node in cluster) == len(lines), 60)
+        time.sleep(1)
+        begun, before, done = time.monotonic(), cpu_s(*pids), rounds.value
+        generated = cpu_s(generator) if lines else 0
+        time.sleep(seconds)
+        spent = time.monotonic() - begun
+        figures = {
+            "members' CPU ms/s": (cpu_s(*pids) - before) * 1000 / spent,
+            "members' MiB": memory_mib(*pids),
+        }
+        figures["generator's CPU ms/s"] = (cpu_s(generator) - generated) * 1000 / spent if lines else 0
+        figures["rounds/s"] = (rounds.value - done) / spent
+        times_ms = put_ms(cluster.wait_leader(), seconds)
+    return figures | {
+        "put ms": statistics.median(times_ms),
+        "put p99 ms": times_ms[len(times_ms) * 99 // 100],
+    }
+
+
+def fleet(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
+    rows, counts = new_samples(), (0, arguments.sessions // 10 or 1, arguments.sessions)
+    with ExitStack() as stack:
+        cluster = new_cluster(3, stack=stack).start()
+        open_secrets(cluster)
+        cluster[1].aspen("kv", "put", "app/value", "hunter2")
+        cluster[1].aspen("secrets", "put", "secret/fleet/value", "value=hunter2")
+        make_export(cluster[1], "fleet", "kv/app", "secrets/secret/fleet", "--read-only")
+        lines = [
+            add_client(cluster[1], "fleet", f"c{n}", cluster[n % 3 + 1]) for n in range(arguments.sessions)
+        ]
+        first = {}  # freed memory is used again, so only the first round shows what the sessions take
+        for _, count in interleaved(counts, arguments.rounds):
+            figures = with_sessions(cluster, lines[:count], 5 * arguments.seconds)
+            first.setdefault(count, figures.pop("members' MiB"))
+            for name, figure in figures.items():
+                rows[count][name].append(figure)
+    for count in counts[1:]:
+        row, idle = rows[count], rows[0]
+        row["put, to none"] = median_ratio(row["put ms"], idle["put ms"])
+        row["CPU ms/s each"] = (median(row["members' CPU ms/s"]) - median(idle["members' CPU ms/s"])) / count
+        row["KiB each"] = (first[count] - first[0]) * 1024 / count
+    return {"sessions": rows}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--only", choices=["mounts", "fleet"])
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument(
+        "--seconds", type=float, default=1.0, help="of each rate; five times that in the fleet"
+    )
+    parser.add_argument("--mib", type=int, default=128, help="of the large file")
+    parser.add_argument(
+        "--delays", type=int, nargs="*", default=[2, 30], metavar="MS", help="of a round trip"
+    )
+    parser.add_argument("--sessions", type=int, default=200, help="it also runs a tenth of them")
+    parser.add_argument("--without-sshfs", action="store_true")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    results = {}
+    for part in (mounts, fleet):
+        if arguments.only in (None, part.__name__):
+            results |= part(arguments)
+    for title, rows in results.items():
+        print_table(title, rows)
+    save(arguments, results)

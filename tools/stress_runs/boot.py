@@ -1,0 +1,457 @@
+"""Boots, kills and shuts down a host under systemd, with a service that depends on a secret.
+
+    tools/stress boot [--steps NAME,...]      the checks; exits 1 at the first that fails
+    tools/stress boot --shell                 a root shell on a fresh host, to try the manual
+    tools/stress boot --wait                  the same host without a shell; prints how to enter it
+
+The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
+Debian with the packages systemd-container and debootstrap. docs/dev/stress.md is the manual.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from aspenfs.limits import UNSEAL_MAJORITY_S
+from tests.support.waiting import wait_for
+from tools.stress_runs.container import BOOT_S, Container, build_root
+
+UNIT = "aspenfs@mnt-aspen.service"
+CONFIGURATION = "/etc/aspenfs/mnt-aspen.conf"
+DROP_IN = f"/etc/systemd/system/{UNIT}.d/stress.conf"
+SECRET = "/mnt/aspen/secrets/secret/app/db.d/password"
+PATIENCE_S = 90.0
+
+# It reads its secret once, as its own user, and writes to the mount while it is stopped.
+APP = f"""
+[Unit]
+Requires={{needs}}
+After={{needs}}
+[Service]
+User=www-data
+RuntimeDirectory=app
+ExecStartPre=cp {SECRET} /run/app/password
+ExecStart=sleep infinity
+ExecStop=sh -c 'sleep 1; echo stopped >> /mnt/aspen/files/app/log'
+[Install]
+WantedBy=multi-user.target
+"""
+# It ends at its first error. An append would be allowed to fail at a crash.
+HOLDER = """
+[Service]
+WorkingDirectory=/mnt/aspen/files
+ExecStart=sh -ec 'exec 3> held; flock 3; while :; do echo line >&3; ls > /dev/null; sleep 0.2; done'
+"""
+SLOW_DISK = "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nExecStart=sleep 15\n"
+LATE_DISK = "/disk /srv/late none bind,nofail,x-systemd.requires=slow-disk.service 0 0\n"
+HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
+
+SET_UP = """
+aspen install-system
+aspen init demo /mnt/aspen {more} -o acl,http=127.0.0.1:8200,unseal=/etc/aspenfs/unseal.key
+(umask 077; aspen secrets init > /root/shares)
+aspen secrets opener add box /etc/aspenfs/unseal.key
+aspen secrets put secret/app/db user=app password=hunter2
+aspen secrets allow www-data secret/app/
+cd /mnt/aspen/files
+install -d -o www-data app
+install -g games /etc/hostname closed
+setfacl --set u::rw,u:www-data:rw,g::-,m::rw,o::- closed
+cd /
+umount /mnt/aspen
+"""
+
+
+class Host:
+    """The container, with a node in `state` and a service that needs the unit `needs`."""
+
+    def __init__(self, box: Container, needs: str, state: str = "") -> None:
+        self.box, self.needs, self.state = box, needs, state or "/var/lib/aspenfs"
+        if state:
+            box.write("/etc/systemd/system/slow-disk.service", SLOW_DISK)
+            box.write("/etc/fstab", LATE_DISK)
+            box.sh("mkdir /disk /srv/late; mount --bind /disk /srv/late")
+        self.printed = self.sh(SET_UP.format(more=f"--state-dir {state}" if state else ""))
+        box.write("/etc/systemd/system/app.service", APP.format(needs=needs))
+        box.sh("systemctl enable app")
+
+    def sh(self, script: str, *, check: bool = True) -> str:
+        return self.box.sh(f"export ASPEN_STATE_DIR={self.state}\n{script}", check=check)
+
+    def wait_until(self, script: str) -> None:
+        if not wait_for(lambda: self.sh(f"{script} && echo yes", check=False).endswith("yes"), PATIENCE_S):
+            self.sh(script)
+
+    def check_serves(self) -> None:
+        """The service has its secret, and all options hold."""
+        assert self.box.show("app", "ActiveState") == "active", "the dependent service does not run"
+        assert self.sh("cat /run/app/password") == "hunter2"
+        assert '"sealed":false' in self.sh("curl -s 127.0.0.1:8200/v1/sys/seal-status").replace(" ", "")
+        reader = "setpriv --reuid=games --regid=games --clear-groups cat /mnt/aspen/files/closed"
+        assert "Permission denied" in self.sh(reader, check=False), "the ACL does not hold"
+        self.sh("aspen status")
+
+    def hold(self) -> None:
+        """Starts a program that works in the mount, with an open file and a lock."""
+        self.box.write("/etc/systemd/system/holder.service", HOLDER)
+        self.sh("rm -f /mnt/aspen/files/held; systemctl start holder")
+        self.wait_until("[ -s /mnt/aspen/files/held ]")
+
+    def check_stays(self, script: str, *, is_replaced: bool = True) -> None:
+        """Runs a script after which another daemon serves, or the same one. The program of `hold` must go
+        on, and systemd must start nothing anew.
+        """
+        invocations = f"systemctl show -P InvocationID {self.needs} app holder"
+        before, pid = self.sh(invocations), self.sh(f"cat {self.state}/daemon.pid")
+        self.sh(script)
+        self.wait_until(f"[ $(cat {self.state}/daemon.pid) {'!=' if is_replaced else '='} {pid} ]")
+        self.wait_until(f"cat {SECRET} && curl -s 127.0.0.1:8200")
+        size = "$(stat -c %s /mnt/aspen/files/held)"
+        self.wait_until(f"[ {size} -gt {self.sh(f'echo {size}')} ]")
+        self.sh("systemctl is-active holder; ! flock -n /mnt/aspen/files/held true")
+        assert self.sh(invocations) == before, "systemd has started a unit anew"
+        self.check_serves()
+
+    def check_ended(self) -> None:
+        """Nothing is mounted, and neither keeper nor daemon is left."""
+        self.sh("! grep ' /mnt/aspen ' /proc/mounts")
+        self.wait_until("! pgrep -f 'aspenfs[.]cli[.]'")
+        assert not self.sh(f"ls {self.state} | grep -E 'keeper|daemon.pid'", check=False)
+
+    def check_restarts(self, signal: str) -> None:
+        """After this signal for the keeper, systemd starts the unit and the service anew."""
+        before = self.box.show("app", "InvocationID")
+        self.sh(f"kill -{signal} $(cat {self.state}/keeper.pid)")
+        self.wait_until(f"[ $(systemctl show -P InvocationID app) != {before} ] && systemctl is-active app")
+        self.check_serves()
+
+    def check_shutdown(self) -> None:
+        """The service stops first, then the daemon, and only then the state's disk."""
+        self.sh("rm -f /mnt/aspen/files/app/log")
+        self.box.power_off()
+        last = self.box.read(f"{self.state.replace('/srv/late', '/disk')}/daemon.log").splitlines()[-1]
+        assert "the daemon ends" in last, last
+        self.box.boot()
+        self.check_serves()
+        assert self.sh("cat /mnt/aspen/files/app/log") == "stopped"
+        journal = self.sh("journalctl --boot=-1 | grep -E 'umount|/srv|/mnt'")
+        assert not re.search("Failed unmounting .*(/srv|/mnt)", journal), journal
+
+
+def with_unit(box: Container) -> Host:
+    host = Host(box, UNIT)
+    host.sh('systemctl enable --now "aspenfs@$(systemd-escape --path /mnt/aspen)"; systemctl start app')
+    return host
+
+
+def unit(box: Container) -> None:
+    """the unit as the manual enables it: shutdown, boot, kill -9 of the keeper, a crash of the host"""
+    host = with_unit(box)
+    host.check_shutdown()
+    assert box.show(UNIT, "NRestarts") == "0"
+    host.check_restarts("KILL")
+    host.sh("echo kept > /mnt/aspen/files/note; sync /mnt/aspen/files/note")
+    box.kill()
+    box.boot()
+    host.check_serves()
+    assert host.sh("cat /mnt/aspen/files/note") == "kept"
+    host.sh(f"systemctl stop {UNIT}")
+    assert f"systemctl start {UNIT}" in host.sh("aspen status", check=False)
+
+
+def takeover(box: Container) -> None:
+    """reloads with good and bad options and kill -9 of the daemon, under a program; then a stop"""
+    host = with_unit(box)
+    host.hold()
+
+    def reload(options: str) -> str:
+        return f"echo ASPEN_OPTIONS={options} > {CONFIGURATION}; systemctl reload {UNIT}"
+
+    metrics = "curl -sf 127.0.0.1:9420/metrics | grep aspen"
+    host.check_stays(reload("metrics=127.0.0.1:9420"))
+    host.sh(metrics)
+    # The second mistake shows only when the successor starts, so a third daemon has the former options.
+    for options, cause in {"nosiud": "unknown option", "metrics=127.0.0.1:8200": "cannot serve"}.items():
+        host.check_stays(f"! {{ {reload(options)}; }}", is_replaced=options != "nosiud")
+        host.sh(f"journalctl --unit={UNIT} | grep 'mount.aspen: .*{cause}'; {metrics}")
+    host.check_stays(f"kill -KILL $(cat {host.state}/daemon.pid)")
+    host.sh(metrics)
+    host.check_stays("aspen restart")
+    assert box.show(UNIT, "MainPID") == host.sh(f"cat {host.state}/keeper.pid")
+    host.sh(f"systemctl stop holder {UNIT}")
+    host.check_ended()
+    assert (box.show(UNIT, "Result"), box.show(UNIT, "NRestarts")) == ("success", "0")
+
+
+def confined(box: Container) -> None:
+    """hooks, git, web pages and backups work under the unit's restrictions"""
+    host = with_unit(box)
+    box.write("/usr/local/bin/hook", HOOK, 0o755)
+    box.write("/etc/aspenfs/hooks.toml", '[[exec]]\nprogram = "/usr/local/bin/hook"\nuser = "www-data"\n')
+    host.sh("""
+        aspen forge create site
+        aspen hook put site --on forge.ref_update -- /usr/local/bin/hook
+        git init -q -b main /root/site; cd /root/site; echo '# Site' > README.md; git add .
+        git -c user.name=ann -c user.email=ann@example.org commit -qm one
+        git push -q /mnt/aspen/forge/site.git main
+        git clone -q /mnt/aspen/forge/site.git /root/clone
+        curl -s -o /dev/null 127.0.0.1:8200/
+        aspen backup /root/demo.aspen
+        aspen check
+    """)
+    host.wait_until("grep -qx www-data /mnt/aspen/files/app/hooked")
+    host.check_serves()
+    host.sh(f"! grep -E ' (WARNING|ERROR) ' {host.state}/daemon.log | grep -v unseal.key")
+    print(f"    {host.sh(f'systemd-analyze security {UNIT} | tail -n 1')}")
+
+
+def watchdog(box: Container) -> None:
+    """an idle daemon is left alone, one that hangs gets a successor, and a keeper that hangs a restart"""
+    box.write(DROP_IN, "[Service]\nWatchdogSec=10s\n")
+    host = with_unit(box)
+    pid = host.sh(f"cat {host.state}/daemon.pid")
+    time.sleep(25)
+    assert host.sh(f"cat {host.state}/daemon.pid") == pid
+    host.hold()
+    host.check_stays(f"kill -STOP {pid}")
+    host.sh("systemctl stop holder")
+    assert box.show(UNIT, "NRestarts") == "0"
+    host.check_restarts("STOP")
+
+
+def mistakes(box: Container) -> None:
+    """the unit is not restarted for a mistake in its configuration"""
+    host = Host(box, UNIT)
+    for line, cause in {
+        "ASPEN_SPEC=other": "holds the cluster 'demo'",
+        "ASPEN_SPEC=.:/nowhere": "does not exist",
+        "ASPEN_STATE_DIR=/srv/empty": "holds no cluster",
+        "ASPEN_OPTIONS=nosiud": "unknown option",
+        "ASPEN_OPTIONS=metrics=127.0.0.1:8200": "cannot serve",
+        "ASPEN_OPTIONS=http_cert=/none.crt,http_key=/none.key": "No such file",
+    }.items():
+        box.write(CONFIGURATION, line + "\n")
+        host.sh(f"systemctl daemon-reload; systemctl reset-failed; ! systemctl start {UNIT}")
+        assert box.show(UNIT, "ActiveState") == "failed", f"{line}: it is started again"
+        assert cause in box.show(UNIT, "StatusText"), line
+    host.sh(f"rm {CONFIGURATION}; systemctl reset-failed; systemctl start app")
+    host.check_serves()  # no mistake was remembered
+    other = "aspenfs@mnt-a\\x2db.service"  # its configuration must be found too
+    box.write("/etc/aspenfs/mnt-a\\x2db.conf", "ASPEN_STATE_DIR=/srv/empty\n")
+    host.sh(f"mkdir /mnt/a-b; systemctl daemon-reload; ! systemctl start '{other}'")
+    assert "/srv/empty: holds no cluster" in box.show(other, "StatusText")
+
+
+def late_unit(box: Container) -> None:
+    """the unit, with the state on a disk that is mounted 15 s late"""
+    host = Host(box, UNIT, "/srv/late/state")
+    box.write(CONFIGURATION, f"ASPEN_STATE_DIR={host.state}\n")
+    host.sh(f"systemctl enable --now {UNIT}; systemctl start app")
+    host.check_shutdown()
+    assert box.show(UNIT, "NRestarts") == "0"
+
+
+def fstab(box: Container) -> None:
+    """the printed line for fstab, with the state on such a disk; takeovers, kill -9, and NAME= in mount(8)"""
+    host = Host(box, "mnt-aspen.mount", "/srv/late/state")
+    line = host.printed.partition("in /etc/fstab: ")[2].splitlines()[0]
+    box.write("/etc/fstab", f"{line}\n{LATE_DISK}")
+    host.sh(f"rm {host.state}/mount.json")  # the line alone must do
+    box.reboot()
+    host.check_serves()
+    host.check_shutdown()
+    host.hold()
+    host.check_stays("aspen restart")
+    host.check_stays(f"kill -KILL $(cat {host.state}/daemon.pid)")
+    host.sh("systemctl stop holder app; umount /mnt/aspen")
+    host.check_ended()
+    host.sh(f"systemctl start mnt-aspen.mount; cd {host.state}; kill -KILL $(cat keeper.pid daemon.pid)")
+    host.wait_until("{ aspen status || true; } | grep -q 'start one: mount /mnt/aspen$'")
+    assert host.sh(f"mount /mnt/aspen 2>/dev/null; cat {SECRET}") == "hunter2"
+    assert "busy" in host.sh("cd /mnt/aspen/files; ! umount /mnt/aspen")
+    host.sh(f"umount /mnt/aspen; [ ! -e {host.state}/daemon.pid ]")
+    assert "http=" not in host.sh("mount -o http= /mnt/aspen").partition("(")[0]
+    host.sh("! curl -s 127.0.0.1:8200")
+
+
+def minority(box: Container) -> None:
+    """without a majority the boot goes on after 30 s, and the secret is there once the majority is"""
+    host = with_unit(box)
+    second = "--state-dir /srv/second --listen 127.0.0.1:7421 --name second"
+    host.sh(f"aspen ticket create -q | aspen join - /mnt/second {second}; umount /mnt/second")
+    box.reboot()
+    began, ready = (int(box.show(UNIT, f"{at}TimestampMonotonic")) for at in ("InactiveExit", "ActiveEnter"))
+    assert UNSEAL_MAJORITY_S <= (ready - began) / 1e6 < UNSEAL_MAJORITY_S + PATIENCE_S
+    assert box.show(UNIT, "ActiveState") == "active"
+    host.sh("mount -t aspen -o state_dir=/srv/second demo /mnt/second; systemctl restart app")
+    assert host.sh("cat /run/app/password") == "hunter2"
+    assert "user:www-data:rw-" in host.sh("getfacl /mnt/second/files/closed")
+
+
+def disasters(box: Container) -> None:
+    """the procedures of docs/operations.md for a host, a majority, everything and the shares lost"""
+    host = with_unit(box)
+
+    def join(name: str, port: int) -> None:
+        own = f"--state-dir /srv/{name} --listen 127.0.0.1:{port} --name {name}"
+        host.sh(f"aspen ticket create -q | aspen join - /mnt/{name} {own} -o unseal=/etc/aspenfs/unseal.key")
+        assert host.sh(f"cat {SECRET.replace('/aspen/', f'/{name}/')}") == "hunter2"
+        host.wait_until("aspen status")
+
+    def lose(name: str) -> None:
+        host.sh(f"cd /srv/{name}; kill -KILL $(cat keeper.pid daemon.pid)")
+        host.sh(f"umount -l /mnt/{name}; rm -r /srv/{name}")
+
+    join("b", 7421)
+    join("c", 7422)
+    lose("c")
+    host.wait_until("aspen member remove c")
+    join("d", 7423)
+
+    lose("b")
+    lose("d")
+    host.sh(f"systemctl stop {UNIT}")
+    assert "Its log ends with entry" in host.sh("aspen recover --force-new-cluster", check=False)
+    host.sh(f"aspen recover --force-new-cluster --yes; systemctl start {UNIT}; aspen check")
+    host.sh("systemctl start app")
+    host.check_serves()
+    join("e", 7424)
+
+    host.sh("aspen secrets opener add rescue /root/rescue.key; aspen backup /root/demo.aspen")
+    lose("e")
+    box.kill()
+    shutil.rmtree(box.root / "var/lib/aspenfs")
+    box.boot()
+    assert box.show(UNIT, "NRestarts") == "0"
+    host.sh(f"""
+        rm /root/shares /etc/aspenfs/unseal.key
+        aspen restore /root/demo.aspen
+        install -m 400 /root/rescue.key /etc/aspenfs/unseal.key
+        mount -t aspen -o http=127.0.0.1:8200,unseal=/etc/aspenfs/unseal.key demo /mnt/aspen
+        aspen check
+        aspen ticket create
+        umount /mnt/aspen
+        systemctl start {UNIT} app
+    """)
+    host.check_serves()
+    join("f", 7425)
+
+
+def full_disk(box: Container) -> None:
+    """the procedure for a full disk, with a restart of the daemon on that disk"""
+    box.sh("mkdir /var/lib/aspenfs; mount -t tmpfs -o size=500M,mode=700 small /var/lib/aspenfs")
+    host = with_unit(box)
+    host.sh("aspen trash keep 7d; ! dd if=/dev/urandom of=/mnt/aspen/files/big bs=1M count=600 conv=fsync")
+    assert "full" in host.sh("aspen status", check=False)
+    host.sh(f"systemctl restart {UNIT}; systemctl start app")
+    assert host.sh("cat /run/app/password") == "hunter2"
+    host.sh("rm /mnt/aspen/files/big; aspen trash empty --all; aspen kv compact")
+    host.wait_until("dd if=/dev/urandom of=/mnt/aspen/files/new bs=1M count=20 conv=fsync && aspen status")
+    host.sh(f"""
+        systemctl stop {UNIT}
+        cp -a /var/lib/aspenfs /srv/larger
+        echo ASPEN_STATE_DIR=/srv/larger > {CONFIGURATION}
+        systemctl daemon-reload
+        systemctl start {UNIT} app
+    """)
+    host.state = "/srv/larger"
+    host.check_serves()
+
+
+STEPS: dict[str, Callable[[Container], None]] = {
+    step.__name__: step
+    for step in (
+        *(unit, takeover, confined, watchdog, mistakes),
+        *(late_unit, fstab, minority, disasters, full_disk),
+    )
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "steps:\n" + "\n".join(f"  {name:10} {step.__doc__}" for name, step in STEPS.items())
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    way = parser.add_mutually_exclusive_group()
+    way.add_argument("--steps", type=names, default=list(STEPS), metavar="NAME,...", help="only these")
+    way.add_argument("--shell", action="store_true", help="a shell there; `reboot` works, `exit` ends it all")
+    way.add_argument("--wait", action="store_true", help="keep the host running until SIGINT or SIGTERM")
+    parser.add_argument(
+        "--root",
+        type=Path,
+        default=cache / "aspenfs/boot-root",
+        metavar="DIR",
+        help="the root to copy; made if missing (default: %(default)s)",
+    )
+    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
+
+
+def names(text: str) -> list[str]:
+    if unknown := set(text.split(",")) - set(STEPS):
+        raise argparse.ArgumentTypeError(f"no step {min(unknown)}; there are {', '.join(STEPS)}")
+    return text.split(",")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
+    if os.geteuid() or not all(map(shutil.which, programs)):
+        arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
+    build_root(arguments.root, arguments.mirror)
+    if arguments.shell or arguments.wait:
+        with closing(Container()) as box, suppress(KeyboardInterrupt):
+            box.install(arguments.root)
+            box.boot()
+            visit(box, has_shell=arguments.shell)
+        return 0
+    for name in arguments.steps:
+        print(f"{name}: {STEPS[name].__doc__}", flush=True)
+        began = time.monotonic()
+        with closing(Container()) as box:
+            box.install(arguments.root)
+            box.boot()
+            if not passes(STEPS[name], box):
+                return 1
+        print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
+    return 0
+
+
+def passes(step: Callable[[Container], None], box: Container) -> bool:
+    try:
+        step(box)
+    except (AssertionError, subprocess.TimeoutExpired):
+        sys.excepthook(*sys.exc_info())
+        if box.is_running:
+            print(box.sh("journalctl --no-pager --lines=40", check=False))
+        print(f"FINDING in the step {step.__name__}")
+        return False
+    return True
+
+
+def visit(box: Container, *, has_shell: bool) -> None:
+    """Boots the host again whenever it has shut down, until the shell ends on a running host."""
+    print(
+        "A fresh host runs, with aspen on the PATH and nothing set up: begin with `aspen install-system`.\n"
+        f"`reboot` keeps its disk. From another terminal: {box.enter} [COMMAND]",
+        flush=True,
+    )
+    while True:
+        if has_shell:
+            subprocess.run([str(box.enter)], check=False)
+            if box.is_running and not is_stopping(box):
+                return
+        while box.is_running:
+            time.sleep(0.2)
+        box.wait_off()
+        print("booting", flush=True)
+        box.boot()
+
+
+def is_stopping(box: Container) -> bool:
+    command = ["nsenter", "--all", f"--target={box.pid}", "systemctl", "is-system-running"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=BOOT_S, check=False)
+    return done.stdout.strip() not in ("running", "degraded")

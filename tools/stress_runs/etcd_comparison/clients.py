@@ -1,0 +1,58 @@
+"""Runs the same scripts with stock clients against both servers, by gRPC, and compares what they print."""
+
+import difflib
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from tools.stress_runs.etcd_comparison.servers import ENVIRONMENT, Server
+
+HERE = Path(__file__).parent
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "aspenfs" / "etcd-clients"
+PYTHON_PACKAGES = ("aetcd==1.0.0", "patroni[etcd3]==4.1.5", "psycopg[binary]>=3.2,<4")
+NODE_PACKAGE = "etcd3@1.1.2"
+NAMES = ("etcdctl", "python", "node")
+
+
+def python_environment() -> Path:
+    """A virtual environment with aetcd and Patroni, which is installed in the user's cache once."""
+    if not (CACHE / "python/bin/patroni").exists():
+        subprocess.run(["/usr/bin/python3", "-m", "venv", CACHE / "python"], check=True)
+        subprocess.run([CACHE / "python/bin/pip", "install", "-q", *PYTHON_PACKAGES], check=True)
+    return CACHE / "python"
+
+
+def _command(name: str) -> list[str | Path]:
+    if name == "etcdctl":
+        return ["bash", HERE / "with_etcdctl.sh"]
+    if name == "python":
+        return [python_environment() / "bin/python", "-I", HERE / "with_aetcd.py"]
+    if not (CACHE / "node/node_modules/etcd3").exists():
+        quiet = ("--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier")
+        subprocess.run(["npm", "install", "--prefix", CACHE / "node", *quiet, NODE_PACKAGE], check=True)
+    return ["node", HERE / "with_etcd3.js"]
+
+
+def findings(name: str, etcd: Server, other: Server) -> Iterator[str]:
+    theirs, ours = (_transcript(_command(name), server) for server in (etcd, other))
+    print(f"{name}: {len(theirs)} lines from etcd")
+    if theirs[-1:] != ["done"]:
+        yield "\n  ".join([f"{name} fails against etcd itself", *theirs[-20:]])
+    elif theirs != ours:
+        yield "\n  ".join([name, *difflib.unified_diff(theirs, ours, "etcd", "aspenfs", n=2, lineterm="")])
+
+
+def _transcript(command: list[str | Path], server: Server) -> list[str]:
+    for lease in server.ask("lease/leases", {}).get("leases", ()):
+        server.ask("lease/revoke", lease)
+    server.ask("kv/deleterange", {"key": b"\0", "range_end": b"\0"})
+    done = subprocess.run(
+        ["timeout", "180", *command, server.address],
+        env=ENVIRONMENT | {"NODE_PATH": str(CACHE / "node/node_modules")},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        check=False,
+    )
+    return done.stdout.decode(errors="replace").splitlines()

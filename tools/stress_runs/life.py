@@ -1,0 +1,141 @@
+"""Months of use in an hour: a seeded run on real mounts of its own, on small disks, against a model.
+
+    tools/stress life [--minutes 5 | --rounds N | --crashes N] [--seed N] [--nodes 3] [--clients N]
+                      [--mode wsync|nowsync|mixed] [--episodes NAME,...] [--without NAME,...]
+                      [--iroh] [--wheel FILE] [--json FILE]
+
+It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
+run, not its timing. docs/dev/stress.md is the manual.
+"""
+
+import argparse
+import math
+import os
+import random
+import sys
+import zipfile
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+from aspenfs.cluster.tunnel import sockets
+from tests.mount.clusters import MODES
+from tests.mount.networks import namespaces_work, without_mounts
+from tests.mount.releases import Release
+from tools.harness.figures import print_table, print_values, save
+from tools.stress_runs.life_episodes.run import EPISODES, NEED_KEEPER, SNAPSHOT, Life, Report, possible
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    listing = "\n".join(f"  {name:14} {episode.__doc__}" for name, episode in EPISODES.items())
+    parser.epilog = f"episodes:\n{listing}"
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--minutes", type=float, default=5, help="no episode begins later (default: 5)")
+    length.add_argument(
+        "--rounds", type=int, help="in place of a time: so many rounds of all chosen episodes"
+    )
+    length.add_argument(
+        "--crashes",
+        type=int,
+        help="in place of a time: `crash` and `handover` until so many daemons were killed",
+    )
+    parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
+    parser.add_argument("--nodes", type=int, choices=[1, 3, 5], default=3)
+    parser.add_argument(
+        "--clients", type=int, choices=range(9), default=0, metavar="N", help="client mounts among the hosts"
+    )
+    parser.add_argument(
+        "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
+    )
+    parser.add_argument(
+        "--iroh", action="store_true", help="all hosts use Iroh, and TCP between them is dropped"
+    )
+    parser.add_argument("--episodes", type=names, metavar="NAME,...", help="only these")
+    parser.add_argument("--without", type=names, default=set(), metavar="NAME,...", help="not these")
+    parser.add_argument(
+        "--wheel", type=Path, metavar="FILE", help="run this release in place of the checkout"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the report there too")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    parser = arguments.parser
+    episodes = arguments.episodes or (set(EPISODES) if arguments.crashes is None else NEED_KEEPER)
+    chosen = possible(episodes - arguments.without, arguments.nodes, arguments.clients, iroh=arguments.iroh)
+    if not chosen:
+        parser.error("no episode is left for these hosts; choose others, or --nodes 3, --clients 1 or --iroh")
+    if arguments.wheel and (arguments.clients or arguments.iroh):
+        parser.error("--clients and --iroh run only the checkout, and not --wheel")
+    if arguments.wheel and not (arguments.wheel.is_file() and arguments.wheel.suffix == ".whl"):
+        parser.error(f"{arguments.wheel} is not a wheel; those of the releases are in tests/compat/")
+    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/daemon/keeper.py").exists():
+        chosen = [name for name in chosen if name not in NEED_KEEPER]
+        if not chosen:
+            parser.error("that release has no keeper; choose other episodes")
+    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/kv/snapshots.py").exists():
+        chosen = [name for name in chosen if name != SNAPSHOT]
+        if not chosen:
+            parser.error("that release has no snapshots; choose other episodes")
+    if arguments.crashes is not None and "crash" not in chosen:
+        parser.error("--crashes needs the episode `crash`, and a release that has a keeper")
+    if os.geteuid():
+        parser.error("it mounts disks and makes network namespaces; run it as root")
+    if arguments.iroh and not (sockets.is_installed() and namespaces_work()):
+        parser.error("--iroh needs network namespaces, and the extra aspenfs[iroh] in .venv")
+    enter_own_namespace(offline=arguments.iroh)
+    say = partial(print, flush=True)
+    say(f"seed {arguments.seed}")
+    release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
+    try:
+        life = Life(
+            arguments.seed,
+            nodes=arguments.nodes,
+            clients=arguments.clients,
+            iroh=arguments.iroh,
+            mode=arguments.mode,
+            release=release,
+            say=say,
+        )
+        if arguments.crashes is not None:  # the rounds end a run whose episodes all fail before their crashes
+            report = life.run(chosen, rounds=arguments.crashes, crashes=arguments.crashes)
+        else:
+            seconds = 60 * arguments.minutes if arguments.rounds is None else math.inf
+            report = life.run(chosen, seconds=seconds, rounds=arguments.rounds)
+    finally:
+        if release is not None:
+            release.close()
+    print_table(
+        f"seed {report.seed}, {report.seconds:,.0f} s, findings: {len(report.findings)}", rows_of(report)
+    )
+    if report.counts:
+        in_order = sorted(report.counts.items(), key=lambda item: (":" in item[0], item[0]))
+        print_values("snapshots, takeovers, and the errors that programs saw", dict(in_order))
+    save(arguments, report._asdict() | {"findings": [finding._asdict() for finding in report.findings]})
+    return 1 if report.findings else 0
+
+
+def enter_own_namespace(*, offline: bool) -> None:
+    """Starts the program anew in a mount namespace of its own, where that is allowed.
+
+    Another program's new namespace would copy the mounts, and keep their daemons alive after umount.
+    `offline` adds an empty network namespace, so that a restored backup cannot run Iroh in the machine's.
+    """
+    if "ASPEN_STRESS_INSIDE" not in os.environ and namespaces_work():
+        script = f'{without_mounts()}; ASPEN_STRESS_INSIDE=1 exec "$@"'
+        kinds = ["--mount", "--net"] if offline else ["--mount"]
+        os.execvp("unshare", ["unshare", *kinds, "sh", "-c", script, "sh", sys.executable, *sys.argv])
+
+
+def names(text: str) -> set[str]:
+    chosen = set(text.split(","))
+    if unknown := chosen - EPISODES.keys():
+        raise argparse.ArgumentTypeError(f"no episode {', '.join(sorted(unknown))}; --help lists them")
+    return chosen
+
+
+def rows_of(report: Report) -> dict[str, dict[str, int]]:
+    findings = Counter(finding.episode for finding in report.findings)
+    return {
+        name: {"runs": len(durations), "seconds": round(sum(durations)), "findings": findings[name]}
+        for name, durations in report.episodes.items()
+    }

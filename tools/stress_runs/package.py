@@ -1,0 +1,224 @@
+"""Installs, upgrades and removes the Debian package on a fresh host, under programs that use its mounts.
+
+The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
+Debian with the packages systemd-container and debootstrap. docs/dev/stress.md is the manual.
+"""
+
+import argparse
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from contextlib import closing
+from pathlib import Path
+
+from tests.mount.mounting import BIN, ROOT
+from tests.support.waiting import wait_for
+from tools.stress_runs.container import Container, build_root
+
+PACKAGES = "systemd,systemd-sysv,dbus,procps,curl,man-db"  # nothing that the package must depend on
+UNIT = "aspenfs@mnt-aspen.service"
+BUILDS = "/usr/lib/aspenfs/builds"
+ANNS_STATE = "/home/ann/.local/state/aspenfs"
+PATIENCE_S = 120.0
+
+# It appends numbered lines through one descriptor, from a working directory in the mount, until /run/stop.
+WRITER = """#!/bin/sh -e
+cd "$1/files"
+exec 3>>lines
+count=0
+until [ -e /run/stop ]; do count=$((count + 1)); echo $count >&3; sleep 0.05; done
+seq $count | cmp - lines
+echo $count > done
+"""
+
+
+class Host:
+    """The container, with the two packages in /root. Each step goes on from the previous one."""
+
+    def __init__(self, box: Container) -> None:
+        self.box = box
+
+    def sh(self, script: str, *, check: bool = True) -> str:
+        """Runs a script with a PATH that lacks the checkout's programs."""
+        start = "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive"
+        return self.box.sh(f"{start}\n{script}", check=check)
+
+    def apt(self, words: str) -> str:
+        said = self.sh(f"apt-get --yes --quiet {words}")
+        print("".join(f"    {line}\n" for line in said.splitlines() if line.startswith("aspenfs:")), end="")
+        assert self.sh("dpkg --audit") == ""
+        return said
+
+    def wait_until(self, script: str) -> None:
+        if not wait_for(lambda: self.sh(f"{script} && echo yes", check=False).endswith("yes"), PATIENCE_S):
+            self.sh(script)
+
+    def current(self) -> str:
+        return self.sh("readlink -f /usr/lib/aspenfs/current")
+
+    def build_of(self, state: str = "/var/lib/aspenfs") -> str:
+        """Returns the installation that the daemon of this state directory runs from."""
+        return self.sh(f"cat /proc/$(cat {state}/daemon.pid)/cmdline").partition("/bin/python")[0]
+
+    def crash(self, state: str) -> None:
+        pid = self.sh(f"cat {state}/daemon.pid")
+        self.sh(f"kill -KILL {pid}")
+        self.wait_until(f"[ $(cat {state}/daemon.pid) != {pid} ] && aspen --state-dir {state} status")
+
+
+def install(host: Host) -> None:
+    """apt installs all that a host needs, and `aspen init` mounts"""
+    assert host.sh("command -v python3 fusermount3 aspen", check=False) == ""
+    host.apt("install --no-install-recommends /root/old.deb")
+    assert host.sh("command -v cc gcc pip pip3; find /usr/local ! -type d ! -name man", check=False) == ""
+    assert host.sh("dpkg --verify aspenfs") == ""
+    assert "aspen kv get" in host.sh("man aspen")
+    assert "state_dir" in host.sh("man mount.aspen")
+    assert "install-system" not in host.sh("aspen init demo /mnt/aspen -o http=127.0.0.1:8200")
+    assert "status" in host.sh("COMP_WORDS='aspen sta' COMP_CWORD=1 _ASPEN_COMPLETE=bash_complete aspen")
+    assert "apt remove" in host.sh("! aspen install-system --remove")
+    host.sh(f"""
+        bash -n /usr/share/bash-completion/completions/aspen
+        ls /usr/share/aspenfs/alerts.yml /usr/bin/git-remote-aspen
+        aspen install-system
+        echo kept > /mnt/aspen/files/note
+        umount /mnt/aspen
+        mount -t aspen -o _netdev demo /mnt/aspen
+        umount /mnt/aspen
+        [ ! -e /var/lib/aspenfs/daemon.pid ]
+        systemctl enable --now {UNIT}
+        ls /run/systemd/generator/aspenfs@.service.d
+    """)
+    assert host.sh(f"find {BUILDS} -type f -links 1") == "", "Python had to compile something"
+
+
+def upgrade(host: Host) -> None:
+    """an upgrade restarts the mounts of root and of another user, and their programs see no error"""
+    host.box.write("/usr/bin/writer", WRITER, 0o755)
+    host.apt("install git")
+    host.sh("""
+        useradd --create-home ann
+        runuser -l ann -c 'aspen init own ~/mnt --listen 127.0.0.1:7421'
+        aspen init bare /mnt/bare --state-dir /srv/bare --listen 127.0.0.1:7422 \
+            -o nokeeper,http=127.0.0.1:8202
+        systemd-run --quiet writer /mnt/aspen
+        systemd-run --quiet --uid=ann writer /home/ann/mnt
+    """)
+    host.wait_until("[ -s /mnt/aspen/files/lines ] && runuser -u ann -- test -s /home/ann/mnt/files/lines")
+    old, invocation = host.current(), host.box.show(UNIT, "InvocationID")
+    host.sh(
+        "dpkg --unpack /root/new.deb; aspen secrets init >/dev/null; curl -fs 127.0.0.1:8200/v1/sys/health"
+    )
+    assert host.build_of() == host.current() == old, "until it is configured, the old build is whole"
+    said = host.apt("install /root/new.deb")
+    assert "FAILED" not in said
+    assert "has no keeper" in said
+    assert host.build_of() == host.build_of(ANNS_STATE) == host.current() != old
+    assert host.box.show(UNIT, "InvocationID") == invocation
+    host.sh("sleep 1; touch /run/stop")
+    host.wait_until("[ -s /mnt/aspen/files/done ] && runuser -u ann -- test -s /home/ann/mnt/files/done")
+    assert "is installed" not in host.sh("aspen status")
+
+    assert host.build_of("/srv/bare") == old
+    assert "another build is installed" in host.sh("aspen --state-dir /srv/bare status")
+    host.sh(
+        "aspen --state-dir /srv/bare secrets init; curl -fs 127.0.0.1:8202/v1/sys/health; umount /mnt/bare"
+    )
+
+
+def failed_restart(host: Host) -> None:
+    """a restart that fails leaves dpkg in order, and the mount on its whole build, also after a crash"""
+    before = host.current()
+    host.sh(f"mv {ANNS_STATE}/keeper {ANNS_STATE}/keeper.away")
+    assert "FAILED to restart the mount of ann" in host.apt("install --allow-downgrades /root/old.deb")
+    host.sh(f"mv {ANNS_STATE}/keeper.away {ANNS_STATE}/keeper")
+    assert host.build_of() == host.current() != before
+    host.crash(ANNS_STATE)
+    assert host.build_of(ANNS_STATE) == before
+    host.sh(f"aspen --state-dir {ANNS_STATE} restart")
+    assert host.build_of(ANNS_STATE) == host.current()
+    host.sh("runuser -u ann -- fusermount3 -u /home/ann/mnt")
+    host.apt("install --reinstall /root/old.deb")
+    assert host.sh(f"echo {BUILDS}/*") == host.current(), "a build that nothing runs from is deleted"
+
+
+def remove(host: Host) -> None:
+    """removal leaves the mount running and the data in place"""
+    said = host.apt("remove aspenfs")
+    assert "/var/lib/aspenfs" in said
+    assert "/mnt/aspen" in said
+    assert host.sh("command -v aspen mount.aspen", check=False) == ""
+    assert host.sh("cat /mnt/aspen/files/note") == "kept"
+    host.sh(f"systemctl stop {UNIT}")
+    host.apt("purge aspenfs")
+    host.sh(f"[ ! -e /usr/lib/aspenfs ]; ls /var/lib/aspenfs/* {ANNS_STATE}/*; ! findmnt /mnt/aspen")
+
+
+def over_checkout(host: Host) -> None:
+    """the package takes over from a checkout's `aspen install-system`, and its unit mounts at boot"""
+    host.sh(f"{BIN}/aspen install-system; systemctl daemon-reload; systemctl reenable --now {UNIT}")
+    host.sh(f"systemctl start {UNIT}")
+    assert "to move it to this package" in host.apt("install /root/new.deb")
+    assert host.sh("command -v aspen") == "/usr/bin/aspen"
+    assert host.box.show(UNIT, "FragmentPath").endswith("/lib/systemd/system/aspenfs@.service")
+    assert host.sh("find /usr/local ! -type d ! -name man") == "/usr/local/share/aspenfs/alerts.yml"
+    assert "apt remove" in host.sh(f"! {BIN}/aspen install-system")
+    host.sh("aspen restart")
+    assert host.build_of() == host.current()
+    host.box.reboot()
+    assert host.build_of() == host.current()
+    assert host.sh("cat /mnt/aspen/files/note") == "kept"
+    host.sh("aspen check")
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    parser.add_argument("--packages", nargs=2, type=Path, metavar=("OLD", "NEW"), help="in place of building")
+    parser.add_argument(
+        "--root",
+        type=Path,
+        default=cache / "aspenfs/package-root",
+        metavar="DIR",
+        help="the root to copy; made if missing (default: %(default)s)",
+    )
+    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
+
+
+def build(revision: int, directory: str) -> Path:
+    command = [ROOT / "tools/package", "--revision", str(revision), "--output", directory]
+    return Path(subprocess.check_output(command, text=True).strip())
+
+
+def download_dependencies(root: Path, package: Path) -> None:
+    """Fills the root's apt cache with what the package depends on and recommends: the host has no network."""
+    (root / "var/cache/apt/archives/partial").mkdir(parents=True, exist_ok=True)
+    apt = ["apt-get", "-qq", f"-oDir={root}", f"-oDir::State::status={root}/var/lib/dpkg/status"]
+    apt += ["-oAPT::Sandbox::User=root", "-oAcquire::GzipIndexes=false", "-oAPT::Install-Recommends=true"]
+    subprocess.run([*apt, "update"], check=True)
+    subprocess.run([*apt, "install", "--download-only", package.resolve()], check=True)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
+    if os.geteuid() or not all(map(shutil.which, programs)):
+        arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
+    build_root(arguments.root, arguments.mirror, PACKAGES)
+    with tempfile.TemporaryDirectory(prefix="aspen-package-") as scratch, closing(Container()) as box:
+        old, new = arguments.packages or (build(1, scratch), build(2, scratch))
+        download_dependencies(arguments.root.resolve(), old)
+        box.install(arguments.root)
+        shutil.copy(old, box.root / "root/old.deb")
+        shutil.copy(new, box.root / "root/new.deb")
+        box.boot()
+        # A device node of its own, with Debian's usual mode: this machine's may be closed to users.
+        box.sh("umount /dev/fuse; rm /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
+        for step in (install, upgrade, failed_restart, remove, over_checkout):
+            print(f"{step.__name__}: {step.__doc__}", flush=True)
+            began = time.monotonic()
+            step(Host(box))
+            print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
+        if not arguments.packages and shutil.which("lintian"):
+            return subprocess.call(["lintian", "--allow-root", "--fail-on", "error,warning", new])
+    return 0
