@@ -14,8 +14,8 @@ from typing import Final
 
 import pytest
 
-from tests.chunks.bucket.isolation import isolate_from_aws
-from tests.sizes import sized
+from tests.support.object_store.isolation import isolate_from_aws
+from tests.support.sizes import sized
 
 _CLONE_NEWNS: Final = 0x20000
 _HERE: Final = Path(__file__).parent
@@ -63,7 +63,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # Some tests make a mount namespace. It would hold a copy of every mount of the other workers, and keep
     # their daemons from ending at umount. Without the privilege for this call, no such test runs either.
     if _is_worker(config) and ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0:
-        from tests.mount.networks import without_mounts
+        from tests.support.mount.networks import without_mounts
 
         subprocess.run(["mount", "--make-rprivate", "/"], check=True)
         subprocess.run(["sh", "-c", without_mounts()], check=False)  # one may have gone meanwhile

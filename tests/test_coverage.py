@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sizes import long_only
+from tests.support.sizes import long_only
 from tools.coverage_environment import drop_reached_probes
 
 TOOLS = Path(__file__).resolve().parents[1] / "tools"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sizes import long_only
+from tests.support.sizes import long_only
 
 TOOL = Path(__file__).resolve().parents[1] / "tools" / "mutants"
 PRODUCT = "def double(n: int) -> int:\n    return n * 2\n\n\ndef triple(n: int) -> int:\n    return n * 3\n"

@@ -26,11 +26,11 @@ from aspenfs.features.secrets.core.pki import engine as pki
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
-from tests.daemon.unmounted_node import opened
-from tests.features.forge.hosted import in_trio
-from tests.mount.mounting import ROOT
-from tests.mount.networks import free_port
-from tests.mount.releases import surface
+from tests.support.daemon.unmounted_node import opened
+from tests.support.forge.hosted import in_trio
+from tests.support.mount.mounting import ROOT
+from tests.support.mount.networks import free_port
+from tests.support.mount.releases import surface
 
 ENGINES = {"secret": kv, "KV1": unversioned, "keys": plain_keys, "pki": pki, "ssh": ssh, "transit": transit}
 FLAG = re.compile(r"(?<![\w-])--?\w[\w-]*")

@@ -7,7 +7,7 @@ There are two points of acknowledgement. `txn` returns when the transaction is *
 local reads, and in the log's page cache, where it survives the end of this process. `committed` returns when
 it is applied and durable on a majority, where it survives a power failure.
 
-Every implementation passes `tests/kv/conformance.py`.
+Every implementation passes `tests/support/kv/conformance.py`.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -12,7 +12,7 @@ from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.rows import Row
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from tests.kv.subject import FakeClock
+from tests.support.kv.subject import FakeClock
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "backup-v1.aspen"
 INDEX, ROWS = 14, 27

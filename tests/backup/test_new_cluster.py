@@ -19,7 +19,7 @@ from aspenfs.features.topics.core.model import GroupSettings
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv import journal
 from aspenfs.kv.types import put
-from tests.kv.subject import FakeClock
+from tests.support.kv.subject import FakeClock
 
 FAR = 1 << 39  # more than a lost cluster has made
 

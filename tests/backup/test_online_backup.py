@@ -20,7 +20,7 @@ from aspenfs.kv import rows
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.types import put
 from aspenfs.limits import TRANSFER_AGE_MAX_S
-from tests.backup.backed_up import (
+from tests.support.backup.backed_up import (
     FILES,
     applied,
     backup_of,
@@ -29,7 +29,7 @@ from tests.backup.backed_up import (
     taken,
     write_file,
 )
-from tests.cluster.store.node_on_disk import Node
+from tests.support.cluster.node_on_disk import Node
 
 Test = Callable[[Node], Awaitable[None]]
 

@@ -24,12 +24,12 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.types import put
-from tests.backup.backed_up import FILES, OTHER_NODE, read_file
-from tests.backup.survivor import HARD_STATE, LOGGED, a_survivor
-from tests.cluster.store.killed import killed_at
-from tests.cluster.store.node_on_disk import Node
-from tests.kv.subject import FakeClock
-from tests.sizes import long_only
+from tests.support.backup.backed_up import FILES, OTHER_NODE, read_file
+from tests.support.backup.survivor import HARD_STATE, LOGGED, a_survivor
+from tests.support.cluster.killed import killed_at
+from tests.support.cluster.node_on_disk import Node
+from tests.support.kv.subject import FakeClock
+from tests.support.sizes import long_only
 
 SEGMENT_BYTES = 1 << 16
 

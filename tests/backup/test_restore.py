@@ -25,7 +25,7 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.kv import levels
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.types import put
-from tests.backup.backed_up import (
+from tests.support.backup.backed_up import (
     FILES,
     LATER_NS,
     LEASE_MS,
@@ -37,9 +37,9 @@ from tests.backup.backed_up import (
     restored,
     taken,
 )
-from tests.cluster.store.killed import killed_at
-from tests.cluster.store.node_on_disk import Node
-from tests.kv.subject import FakeClock
+from tests.support.cluster.killed import killed_at
+from tests.support.cluster.node_on_disk import Node
+from tests.support.kv.subject import FakeClock
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.kv import levels, records, rows
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import BACKUP_FRAME_BYTES_MAX
-from tests.backup.backed_up import FILES, a_backup
+from tests.support.backup.backed_up import FILES, a_backup
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,9 @@ from aspenfs.cluster.members.peer_service import DeferredPeers
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.control.command import Call
 from aspenfs.host.system import SystemEntropy
-from tests.chunks.bucket.proxy import Proxy
-from tests.chunks.bucket.servers import LOGIN, Rclone
-from tests.cluster.store.driver import open_store
+from tests.support.cluster.driver import open_store
+from tests.support.object_store.proxy import Proxy
+from tests.support.object_store.servers import LOGIN, Rclone
 
 
 class Node:

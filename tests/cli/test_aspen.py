@@ -7,7 +7,7 @@ from click.shell_completion import ShellComplete
 
 from aspenfs.cli.aspen import COMMANDS, aspen
 from aspenfs.host import installed
-from tests.cli.calling import REFUSED, USAGE, Aspen
+from tests.support.control.calling import REFUSED, USAGE, Aspen
 
 
 def test_every_command_that_a_help_lists_has_a_help(tmp_path: Path) -> None:

@@ -29,11 +29,11 @@ from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host import identity, state_swap
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
-from tests.backup.backed_up import FILES, a_backup, backup_of, damage, on_a_node, taken
-from tests.backup.survivor import a_survivor
-from tests.cluster.store.node_on_disk import Node
-from tests.control.controlled import Daemon, short_directory
-from tests.mount.mounting import BIN
+from tests.support.backup.backed_up import FILES, a_backup, backup_of, damage, on_a_node, taken
+from tests.support.backup.survivor import a_survivor
+from tests.support.cluster.node_on_disk import Node
+from tests.support.control.controlled import Daemon, short_directory
+from tests.support.mount.mounting import BIN
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from aspenfs.control.command import Call
-from tests.control.controlled import Daemon, short_directory
+from tests.support.control.controlled import Daemon, short_directory
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 S_NS = 1_000_000_000

@@ -11,8 +11,8 @@ from aspenfs.cli.mount import unblock_killed_daemon
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from aspenfs.host.paths import StateDirectory
-from tests.fuse.toydaemon import ToyDaemon
-from tests.mount.mounting import sleeps_in
+from tests.support.fuse.toydaemon import ToyDaemon
+from tests.support.mount.mounting import sleeps_in
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

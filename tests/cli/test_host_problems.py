@@ -28,8 +28,8 @@ from aspenfs.fuse import mounts
 from aspenfs.host import identity, paths
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
-from tests.cli.calling import REFUSED, Aspen
-from tests.control.controlled import short_directory
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.control.controlled import short_directory
 
 STRANGER = 54_321  # has no entry in /etc/passwd
 

@@ -17,9 +17,9 @@ from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.kv.cli import lock, watch
 from aspenfs.host import identity
 from aspenfs.kv.memory_store import MemoryStore
-from tests.cli.calling import REFUSED, USAGE, Aspen
 from tests.cli.inputs import TICKET
-from tests.control.controlled import Daemon, short_directory
+from tests.support.control.calling import REFUSED, USAGE, Aspen
+from tests.support.control.controlled import Daemon, short_directory
 
 HOOK = {"name": "h", "handler": "exec", "state": "failing", "node": "n1", "delivered": 0, "failed": 1,
         "dead": 0, "refusals": {}, "error": "exit code 3"}  # fmt: skip

@@ -13,9 +13,9 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cli.aspen import aspen
 from aspenfs.features.files.core import layout
 from aspenfs.kv.types import merge, patch, put, set_attributes
-from tests.backup.backed_up import FILES, backup_of, damage, on_a_node, taken
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import Mounted
+from tests.support.backup.backed_up import FILES, backup_of, damage, on_a_node, taken
+from tests.support.files.volumes import CALLER
+from tests.support.trees.subject import Mounted
 
 REFUSED, USAGE = 1, 2
 BAD_NAMES = [b"..", b"../escaped", b"link/escaped", b"", b"a\0"]

@@ -18,9 +18,9 @@ from aspenfs.control.command import Call
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
-from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
-from tests.control.scripted import HELLO, failed, scripted
+from tests.support.control.calling import REFUSED, USAGE, Aspen
+from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.support.control.scripted import HELLO, failed, scripted
 
 QUIET = {"start": b"quiet/", "end": b"quiet0"}
 

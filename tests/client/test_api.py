@@ -12,7 +12,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.client import Client, If, Op, connection, locks
 from aspenfs.kv.memory_store import MemoryStore
-from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
+from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
 
 
 class Troubled(MemoryStore):

@@ -10,9 +10,9 @@ import pytest
 from aspenfs import errors
 from aspenfs.client import locks
 from aspenfs.client.connection import ControlClient, KeyEvent
-from tests.cli.calling import REFUSED, UNREACHABLE, Aspen
-from tests.control.controlled import Daemon, short_directory
-from tests.control.scripted import HELLO, failed, scripted
+from tests.support.control.calling import REFUSED, UNREACHABLE, Aspen
+from tests.support.control.controlled import Daemon, short_directory
+from tests.support.control.scripted import HELLO, failed, scripted
 
 RECORD = [b"l/7", b"", 0, 1, 1, 1, 7, {}]
 

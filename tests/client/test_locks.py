@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.client import locks
 from aspenfs.console.options import GlobalOptions
 from aspenfs.kv.memory_store import MemoryStore
-from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
+from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
 
 TTL_S = 3600
 

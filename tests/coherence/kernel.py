@@ -16,7 +16,7 @@ from aspenfs import errors
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import Attr, SetAttr
-from tests.features.files.core.volumes import CALLER
+from tests.support.files.volumes import CALLER
 
 PAGE = 16
 REVALIDATIONS = 2  # that open(2) makes when it gets ESTALE: one

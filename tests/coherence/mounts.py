@@ -8,11 +8,11 @@ from aspenfs.kv.types import Event
 from aspenfs.vfs.coherence import OPEN, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
-from tests.coherence.hosts import Host, Hosts, run
-from tests.features.files.core.volumes import CALLER
+from tests.support.coherence.hosts import Host, Hosts, run
+from tests.support.files.volumes import CALLER
+from tests.support.vfs.mounts import shown
+from tests.support.vfs.notices import Noted
 from tests.support.waiting import until
-from tests.vfs.mounts import shown
-from tests.vfs.notices import Noted
 
 
 class Mount:

@@ -1,8 +1,8 @@
 """What tests of files without a name write, and the rows that such files leave in the store."""
 
 from aspenfs.features.files.core import layout
-from tests.coherence.hosts import Hosts
-from tests.sizes import sized
+from tests.support.coherence.hosts import Hosts
+from tests.support.sizes import sized
 
 SEEDS = range(sized(4, long=10))
 DATA = b"z" * 30_000

@@ -5,8 +5,8 @@ import trio
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.content import EXTENTS_A_STEP
 from aspenfs.vfs.tree import OpenFile, SetAttr
-from tests.coherence.hosts import Host, Hosts, with_hosts
-from tests.features.files.core.volumes import CALLER, Setup, run, scattered
+from tests.support.coherence.hosts import Host, Hosts, with_hosts
+from tests.support.files.volumes import CALLER, Setup, run, scattered
 
 
 async def opened(host: Host, name: bytes = b"f") -> tuple[int, OpenFile]:

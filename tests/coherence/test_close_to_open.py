@@ -16,9 +16,9 @@ from aspenfs import errors
 from aspenfs.kv.types import Event
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STRICT, Coherence
 from aspenfs.vfs.filesystem import FileSystem
-from tests.coherence.hosts import Host, Hosts, run
 from tests.coherence.kernel import Kernel
-from tests.sizes import sized
+from tests.support.coherence.hosts import Host, Hosts, run
+from tests.support.sizes import sized
 
 SEEDS = range(sized(1, long=8))
 ROUNDS = 30

@@ -13,11 +13,11 @@ from aspenfs.vfs import coherence
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STALE, STRICT, UNCACHED, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
-from tests.coherence.hosts import POLL_S, Hosts
 from tests.coherence.mounts import Mount, with_mounts
-from tests.features.files.core.volumes import CALLER
+from tests.support.coherence.hosts import POLL_S, Hosts
+from tests.support.files.volumes import CALLER
+from tests.support.vfs.notices import Noted
 from tests.support.waiting import until
-from tests.vfs.notices import Noted
 
 MODES = (OPEN, STRICT, STALE)
 

@@ -14,7 +14,7 @@ from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL
 from aspenfs.kv.types import add, merge, patch, put
 from aspenfs.vfs.lock_table import Lock
 from tests.coherence.holding import QUIET_S, workers
-from tests.coherence.hosts import Hosts, run, together
+from tests.support.coherence.hosts import Hosts, run, together
 
 IDLE_S = (limits.GRANT_IDLE_MS + limits.GRANT_RENEW_MS) / 1000
 

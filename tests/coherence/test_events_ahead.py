@@ -7,7 +7,7 @@ import trio
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.files.service import events
-from tests.coherence.hosts import Hosts, run
+from tests.support.coherence.hosts import Hosts, run
 
 
 def test_each_change_keeps_its_event_and_its_path(tmp_path: Path) -> None:

@@ -9,9 +9,9 @@ import trio
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile, SetAttr, Tree
-from tests.coherence.hosts import Hosts, run, together
-from tests.coherence.locks import lock
-from tests.features.subject import ROOT, Mounted
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.coherence.locks import lock
+from tests.support.trees.subject import ROOT, Mounted
 
 Call = Callable[[Tree, int, OpenFile], Awaitable[object]]
 CALLS: dict[str, Call] = {

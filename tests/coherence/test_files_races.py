@@ -11,10 +11,10 @@ from aspenfs.features.files.core import acl
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.vfs.tree import SetAttr, Usage
 from tests.coherence.holding import workers
-from tests.coherence.hosts import Hosts, run, together
-from tests.features.files.core.volumes import CALLER, losing_races
-from tests.features.subject import Mounted, whole
-from tests.sizes import sized
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.files.volumes import CALLER, losing_races
+from tests.support.sizes import sized
+from tests.support.trees.subject import Mounted, whole
 
 SEEDS = range(sized(8, long=20))
 DEFAULT_ACL = acl.pack([acl.AclEntry(1, 6, 0), acl.AclEntry(4, 0, 0), acl.AclEntry(32, 0, 0)])

@@ -9,11 +9,11 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import Event
-from tests.coherence.hosts import POLL_S, Hosts, HostStore, run, together
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import Mounted, whole
+from tests.support.coherence.hosts import POLL_S, Hosts, HostStore, run, together
+from tests.support.files.volumes import CALLER
+from tests.support.trees.subject import Mounted, whole
+from tests.support.vfs.mounts import TestMount
 from tests.support.waiting import until
-from tests.vfs.mounts import TestMount
 
 SEEDS = range(10)
 

@@ -13,9 +13,18 @@ from aspenfs.features.files.core.locks.ports import RECALL_LOCKS
 from aspenfs.features.files.service.lock_status import LockStatus
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.levels import LOCK_DELEGATIONS
-from tests.coherence.hosts import POLL_S, run, together
-from tests.coherence.locks import CUT_OFF_S, INO, OTHER_INO, keep_session, lock, start_waiting, table, tries
-from tests.features.subject import Mounted
+from tests.support.coherence.hosts import POLL_S, run, together
+from tests.support.coherence.locks import (
+    CUT_OFF_S,
+    INO,
+    OTHER_INO,
+    keep_session,
+    lock,
+    start_waiting,
+    table,
+    tries,
+)
+from tests.support.trees.subject import Mounted
 from tests.support.waiting import until
 
 SHARED = lock(write=False)

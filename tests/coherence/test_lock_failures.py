@@ -14,10 +14,19 @@ from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import put
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.vfs.lock_table import Lock
-from tests.coherence.hosts import POLL_S, Host, Hosts, run, with_hosts
-from tests.coherence.locks import CUT_OFF_S, INO, OTHER_INO, keep_session, lock, start_waiting, table, tries
-from tests.features.files.core.volumes import losing_races
-from tests.features.subject import Mounted
+from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, with_hosts
+from tests.support.coherence.locks import (
+    CUT_OFF_S,
+    INO,
+    OTHER_INO,
+    keep_session,
+    lock,
+    start_waiting,
+    table,
+    tries,
+)
+from tests.support.files.volumes import losing_races
+from tests.support.trees.subject import Mounted
 from tests.support.waiting import until
 
 

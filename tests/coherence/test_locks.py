@@ -11,11 +11,11 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.limits import SESSION_TTL_MS
-from tests.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
-from tests.coherence.locks import CUT_OFF_S, lock, tries
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import whole
-from tests.sizes import sized
+from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
+from tests.support.coherence.locks import CUT_OFF_S, lock, tries
+from tests.support.files.volumes import CALLER
+from tests.support.sizes import sized
+from tests.support.trees.subject import whole
 from tests.support.waiting import until
 
 SEEDS = range(sized(2, long=6))

@@ -12,9 +12,9 @@ from aspenfs.features.files.core.content import REFERENCES_A_STEP
 from aspenfs.features.files.core.orphans import GRACE_ROUNDS
 from aspenfs.features.files.core.session import HOLDS_A_STEP
 from aspenfs.vfs.tree import OpenFile
-from tests.coherence.hosts import Host, Hosts, run, together, with_hosts
 from tests.coherence.orphans import LONG_S, inodes, left_over
-from tests.features.subject import whole
+from tests.support.coherence.hosts import Host, Hosts, run, together, with_hosts
+from tests.support.trees.subject import whole
 
 CHUNKS = [b"%04d" % number * 4096 for number in range(REFERENCES_A_STEP + 30)]
 

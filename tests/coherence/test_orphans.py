@@ -10,10 +10,10 @@ from aspenfs.features.files.core import layout
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_TTL_MS
 from aspenfs.vfs.tree import OpenFile
-from tests.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
 from tests.coherence.orphans import DATA, LONG_S, SEEDS, inodes, left_over
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import whole
+from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
+from tests.support.files.volumes import CALLER
+from tests.support.trees.subject import whole
 from tests.support.waiting import until
 
 

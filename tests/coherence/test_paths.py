@@ -6,9 +6,9 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.vfs.tree import SetAttr
-from tests.coherence.hosts import Hosts
 from tests.coherence.mounts import Mount, with_mounts
-from tests.features.files.core.volumes import CALLER
+from tests.support.coherence.hosts import Hosts
+from tests.support.files.volumes import CALLER
 
 
 async def cached_file(a: Mount, b: Mount, directory: bytes = b"d") -> tuple[int, int]:

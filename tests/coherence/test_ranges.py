@@ -10,11 +10,11 @@ from aspenfs import errors
 from aspenfs.features.files.core.orphans import GRACE_ROUNDS
 from aspenfs.limits import SESSION_TTL_MS
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Attr, OpenFile
-from tests.coherence.hosts import Host, Hosts, together, with_hosts
 from tests.coherence.orphans import DATA, LONG_S, SEEDS, inodes, left_over
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import whole
-from tests.sizes import sized
+from tests.support.coherence.hosts import Host, Hosts, together, with_hosts
+from tests.support.files.volumes import CALLER
+from tests.support.sizes import sized
+from tests.support.trees.subject import whole
 
 MIB = 1 << 20
 

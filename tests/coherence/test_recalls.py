@@ -11,7 +11,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL
 from aspenfs.features.files.core.locks.ports import FAILED
 from tests.coherence.holding import QUIET_S, Worker, workers
-from tests.coherence.hosts import Hosts, run, together
+from tests.support.coherence.hosts import Hosts, run, together
 
 
 @pytest.mark.parametrize("mode", ["wsync", "nowsync"])

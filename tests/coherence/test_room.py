@@ -12,8 +12,8 @@ from aspenfs import errors
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.limits import KIB, MIB
 from aspenfs.vfs.tree import OpenFile
-from tests.coherence.hosts import Hosts, run, together
-from tests.features.files.core.administration import Admin, admins, alone_and_in_a_cluster
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.files.administration import Admin, admins, alone_and_in_a_cluster
 
 MODES = ["wsync", "nowsync"]
 Test = Callable[[Admin, Admin], Awaitable[None]]

@@ -17,8 +17,8 @@ from aspenfs.features.files.core.write_buffer import PAGE_BYTES, SHARED_RUN_BYTE
 from aspenfs.limits import KIB
 from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.holding import Worker, workers
-from tests.coherence.hosts import Hosts, run, together
-from tests.features.files.core.volumes import CALLER
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.files.volumes import CALLER
 
 
 async def shared_log(hosts: Hosts) -> tuple[Worker, Worker, int]:

@@ -19,10 +19,10 @@ from aspenfs.features.files.core.write_buffer import STREAM_WRITES
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.vfs.coherence import OPEN, STRICT
 from aspenfs.vfs.tree import OpenFile, SetAttr
-from tests.coherence.hosts import Hosts, run, together
 from tests.coherence.mounts import Mount
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import User
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.files.volumes import CALLER
+from tests.support.trees.subject import User
 
 
 def with_holder(

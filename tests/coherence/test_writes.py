@@ -12,10 +12,10 @@ from aspenfs.features.files.core import acl
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs.tree import OpenFile, SetAttr
-from tests.coherence.hosts import Host, Hosts, run, together
-from tests.features.files.core.volumes import CALLER
-from tests.features.subject import User, whole
-from tests.sizes import sized
+from tests.support.coherence.hosts import Host, Hosts, run, together
+from tests.support.files.volumes import CALLER
+from tests.support.sizes import sized
+from tests.support.trees.subject import User, whole
 
 SEEDS = range(sized(4, long=10))
 CREATE = os.O_CREAT | os.O_RDWR

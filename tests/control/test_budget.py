@@ -14,8 +14,8 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_REQUESTS_MAX, CONTROL_STALL_SECONDS, CONTROL_UNREAD_BYTES_MAX, MIB
-from tests.control.controlled import CLIENT, short_directory
-from tests.control.ends import Client
+from tests.support.control.controlled import CLIENT, short_directory
+from tests.support.control.ends import Client
 
 RANGE = "kv.range", {}
 GET = "kv.txn", {"then": [{"op": "get", "key": b"big"}]}

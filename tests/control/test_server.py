@@ -35,8 +35,8 @@ from aspenfs.limits import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
-from tests.sizes import sized
+from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.support.sizes import sized
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from aspenfs.control.outbox import ControlOutbox
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
 from aspenfs.kv.types import delete_range, put
 from aspenfs.limits import CONTROL_PAGE_BYTES, KIB
-from tests.control.controlled import Daemon, Raw, short_directory
-from tests.control.ends import Numbers
+from tests.support.control.controlled import Daemon, Raw, short_directory
+from tests.support.control.ends import Numbers
 
 
 class Connection:

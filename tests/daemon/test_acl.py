@@ -12,7 +12,7 @@ from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.kv.levels import CLUSTER_ACL
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import ACL_ANSWERS_S
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 OPTIONS = parse_mount("demo", "/mnt/aspen", [], environ={}, uid=0)
 

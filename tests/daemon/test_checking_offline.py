@@ -15,10 +15,10 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.rows import Manifest, registration
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.host.disk import RealDisk
-from tests.backup.backed_up import FILES, applied, on_a_node
-from tests.backup.survivor import a_survivor
-from tests.cluster.store.node_on_disk import Node
-from tests.daemon.offline_check import check, damage_pages
+from tests.support.backup.backed_up import FILES, applied, on_a_node
+from tests.support.backup.survivor import a_survivor
+from tests.support.cluster.node_on_disk import Node
+from tests.support.daemon.offline_check import check, damage_pages
 
 
 def damage(directory: Path, data: bytes) -> None:

@@ -13,7 +13,7 @@ from aspenfs.chunks.local.compaction import CollectStep
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.daemon.garbage_collection import GarbageCollection
 from aspenfs.host.disk import RealDisk
-from tests.features.files.core.volumes import CALLER, Setup
+from tests.support.files.volumes import CALLER, Setup
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.status.cluster import ChunkFacts
-from tests.daemon.unmounted_node import opened
-from tests.features.forge.hosted import in_trio
+from tests.support.daemon.unmounted_node import opened
+from tests.support.forge.hosted import in_trio
 
 
 def causes(node: Node) -> str:

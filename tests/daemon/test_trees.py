@@ -14,7 +14,7 @@ from aspenfs.features import Feature
 from aspenfs.features.resources import Resources
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import Tree
-from tests.features.files.core.volumes import Setup
+from tests.support.files.volumes import Setup
 
 
 class Named(Tree):

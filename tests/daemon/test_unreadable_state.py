@@ -17,8 +17,8 @@ from aspenfs.daemon.status.damaged_rows import DamagedRows
 from aspenfs.features.forge.core import consistency_check
 from aspenfs.features.hooks.tree.files import HookFiles
 from aspenfs.features.status.service import event_stream
-from tests.backup.backed_up import applied, on_a_node
-from tests.daemon.offline_check import check
+from tests.support.backup.backed_up import applied, on_a_node
+from tests.support.daemon.offline_check import check
 from tests.support.waiting import until
 
 

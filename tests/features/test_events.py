@@ -9,12 +9,12 @@ from aspenfs.events.core.stream import EventStream
 from aspenfs.features.files.service import events
 from aspenfs.features.forge.service import events as forge_events
 from aspenfs.features.secrets.service import events as secrets_events
-from tests.events.core.event_world import types_of
-from tests.features.files.core.volumes import Setup, run
-from tests.features.forge.hosted import in_trio
-from tests.features.forge.teams import ANN, Team, in_team
-from tests.features.secrets.core.cores import Secrets
-from tests.kv.subject import FakeClock
+from tests.support.events.event_world import types_of
+from tests.support.files.volumes import Setup, run
+from tests.support.forge.hosted import in_trio
+from tests.support.forge.teams import ANN, Team, in_team
+from tests.support.kv.subject import FakeClock
+from tests.support.secrets.cores import Secrets
 
 
 @in_trio

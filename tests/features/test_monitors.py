@@ -20,11 +20,11 @@ from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.service.monitor import TopicsMonitor
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
-from tests.features.forge.hosted import in_trio
-from tests.features.member_store import Member
-from tests.features.secrets.core.cores import Secrets
-from tests.features.topics.core.lone_node import Node, alone
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.cluster.member_store import Member
+from tests.support.forge.hosted import in_trio
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.secrets.cores import Secrets
+from tests.support.topics.lone_node import Node, alone
 
 
 def causes(monitor: Any) -> list[str]:

@@ -22,7 +22,7 @@ import trio
 from aspenfs.fuse import loop
 from aspenfs.fuse.operations import AttributeOverrides, Operations
 from aspenfs.vfs.filesystem import FileSystem
-from tests.features.files.core.volumes import Setup
+from tests.support.files.volumes import Setup
 
 
 class Counted(Operations):

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.fuse.toydaemon import ToyDaemon
-from tests.sizes import cases
+from tests.support.fuse.toydaemon import ToyDaemon
+from tests.support.sizes import cases
 
 pytestmark = pytest.mark.mount
 

@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from aspenfs.fuse import idle, loop, turns
-from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.fuse import mounts
-from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
 from tests.support.waiting import wait_for
 
 on_mount = pytest.mark.mount

@@ -11,7 +11,7 @@ import pytest
 
 from aspenfs.fuse import expiry
 from aspenfs.fuse.notifier import Notifier
-from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from tests.support.fuse.toydaemon import DEADLINE_S, ToyDaemon
 from tests.support.waiting import wait_for
 
 

@@ -19,7 +19,7 @@ from aspenfs.fuse.raw import INTERRUPT, RawCalls, RawRequest
 from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
-from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.support.files.volumes import CALLER, Setup, run
 
 
 async def with_a_file(setup: Setup, flags: int = 0, **options: Any) -> tuple[Operations, int, int]:

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from aspenfs.fuse import mounts, session
-from tests.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
-from tests.mount.mounting import sleeps_in
+from tests.support.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
+from tests.support.mount.mounting import sleeps_in
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

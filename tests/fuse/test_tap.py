@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.fuse import mounts
-from tests.fuse.toydaemon import ROOT, ToyDaemon
+from tests.support.fuse.toydaemon import ROOT, ToyDaemon
 
 pytestmark = pytest.mark.mount
 

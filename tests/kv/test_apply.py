@@ -14,7 +14,7 @@ from aspenfs.limits import (
     DEDUP_S,
     TXN_DELETED_KEYS_MAX,
 )
-from tests.kv.entries import Log
+from tests.support.kv.entries import Log
 
 SECOND = 1_000_000_000
 CLIENT, OTHER = b"c" * 16, b"o" * 16

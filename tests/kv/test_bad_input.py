@@ -8,8 +8,8 @@ import trio
 from aspenfs import errors
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import merge
-from tests.features.forge.hosted import in_trio
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.forge.hosted import in_trio
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 
 @in_trio

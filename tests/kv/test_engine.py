@@ -14,8 +14,8 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import put
 from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX
-from tests.kv.entries import run, settle
-from tests.kv.subject import FakeClock, FakeEntropy, nothing_more
+from tests.support.kv.entries import run, settle
+from tests.support.kv.subject import FakeClock, FakeEntropy, nothing_more
 
 
 def an_engine(base: MemoryState | None = None, clock: FakeClock | None = None, **keywords: Any) -> Engine:

@@ -1,7 +1,7 @@
 """The feature level as the log makes it: a row that only LEVEL changes, and that never goes down."""
 
 from aspenfs.kv import commands, keys, levels
-from tests.kv.entries import Log
+from tests.support.kv.entries import Log
 
 
 def test_the_level_rises_by_its_command_and_never_falls() -> None:

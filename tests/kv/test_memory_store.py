@@ -9,7 +9,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import put
-from tests.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
+from tests.support.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
 
 
 class TestMemoryStore(Conformance):

@@ -21,8 +21,8 @@ from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.state import internal
 from aspenfs.kv.types import add, append, delete, delete_range, merge, prefix_end, put
 from aspenfs.limits import KEY_BYTES_MAX, MIB, STORE_KEY_BYTES_MAX, TXN_OPS_MAX
-from tests.kv.subject import FakeClock, FakeEntropy
-from tests.sizes import sized
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.sizes import sized
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "snapshots-v1"
 SPANS = [(b"d/", b"d0"), (b"f/e", b"f/f"), (b"k/", b"k0")]

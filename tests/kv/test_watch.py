@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Batch, prefix_end, put
 from aspenfs.limits import WATCH_BUFFER_BATCHES
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 names = st.text("abc", min_size=1, max_size=3).map(lambda name: b"k/" + name.encode())
 ranges = (

@@ -10,12 +10,12 @@ from typing import Final
 
 import pytest
 
-from tests.mount import forking
-from tests.mount.clusters import Cluster
-from tests.mount.fleets import Fleet, exporting_cluster
-from tests.mount.mounting import Mount
-from tests.mount.places import Place, ext4_directory
-from tests.mount.posix.on_client import ON_CLIENT, is_left_out
+from tests.support.mount import forking
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.mounting import Mount
+from tests.support.mount.on_client import ON_CLIENT, is_left_out
+from tests.support.mount.places import Place, ext4_directory
 from tests.support.waiting import wait_for
 
 SMALL_DISK_BYTES: Final = 384 << 20  # 128 MiB are for the log, 48 are kept back
@@ -23,10 +23,10 @@ _numbers: Final = itertools.count(1)
 
 # By itself, pytest shows the values in a failed assertion only for test files.
 pytest.register_assert_rewrite(
-    "tests.mount.cluster.cases_coherence",
-    "tests.mount.cluster.cases_locks",
-    "tests.mount.cluster.cases_paths",
-    "tests.mount.holders",
+    "tests.support.mount.cases_coherence",
+    "tests.support.mount.cases_locks",
+    "tests.support.mount.cases_paths",
+    "tests.support.mount.holders",
 )
 
 
@@ -58,7 +58,7 @@ def unforked() -> Iterator[None]:
 def shared_mount() -> Iterator[Mount]:
     """One mount for the tests of a file; with ASPEN_TEST_NODES=3 that of a follower of three,
     with 1 that of a node alone that has a network. With ASPEN_TEST_CLIENT too, it is that of a client of
-    this node (`posix/on_client.py`). Those take longer to make, so all files share them."""
+    this node (`on_client.py`). Those take longer to make, so all files share them."""
     assert os.path.exists("/dev/fuse"), "no /dev/fuse: load the fuse module, or run `tools/test --fast`"
     nodes = int(os.environ.get("ASPEN_TEST_NODES", "0"))
     mode = os.environ.get("ASPEN_TEST_MODE", "wsync")

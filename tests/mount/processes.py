@@ -6,7 +6,7 @@ import socket
 import subprocess
 import sys
 
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 
 DEADLINE_S = 60.0
 

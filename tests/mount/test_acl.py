@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount
-from tests.mount.places import ext4_directory
+from tests.support.mount.mounting import Mount
+from tests.support.mount.places import ext4_directory
 
 pytestmark = pytest.mark.mount
 

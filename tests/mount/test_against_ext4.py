@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.differential import Difference, Differential
-from tests.mount.mounting import Mount
-from tests.sizes import sized
+from tests.support.mount.differential import Difference, Differential
+from tests.support.mount.mounting import Mount
+from tests.support.sizes import sized
 
 
 @pytest.mark.parametrize("users", [False, True])

@@ -9,8 +9,8 @@ from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.status.metric_help import HELP
 from aspenfs.daemon.status.metrics import SUCCESSORS
-from tests.mount.mounting import ROOT, Mount
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import ROOT, Mount
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 
 RULES: Final = (SYSTEM_FILES / "alerts.yml").read_text(encoding="utf-8")

@@ -7,8 +7,8 @@ import subprocess
 import threading
 from pathlib import Path
 
-from tests.mount.mounting import Mount
-from tests.mount.sample_tree import fill, tree
+from tests.support.mount.mounting import Mount
+from tests.support.mount.sample_tree import fill, tree
 
 
 def git(directory: Path, *words: object) -> bytes:

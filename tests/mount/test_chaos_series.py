@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.chaos_clients import Damage
-from tests.mount.chaos_series import Series
+from tests.support.faults.chaos_clients import Damage
+from tests.support.faults.chaos_series import Series
 
 
 def test_only_changes_at_the_end_and_behind_the_last_fsync_may_be_missing(tmp_path: Path) -> None:

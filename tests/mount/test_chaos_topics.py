@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.mount.chaos_topics import GROUPS, History, judge
+from tests.support.faults.chaos_topics import GROUPS, History, judge
 
 A, B = b"key 1", b"key 2"
 

@@ -30,13 +30,13 @@ from aspenfs.features.files.core import acl
 from aspenfs.features.secrets.tree.kv import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs.lock_table import END_MAX
-from tests.mount import forking
 from tests.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
-from tests.mount.clients import open_secrets
-from tests.mount.clusters import Cluster
-from tests.mount.networks import ProxyNetwork
-from tests.mount.smart_http import Server
-from tests.sizes import sized
+from tests.support.mount import forking
+from tests.support.mount.clients import open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.smart_http import Server
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 USER, OTHER = 1000, 2000

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from aspenfs.features.exports.core import credentials
-from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper
-from tests.mount.networks import without_mounts
-from tests.sizes import sized
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
+from tests.support.mount.networks import without_mounts
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
 

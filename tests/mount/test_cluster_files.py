@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.copying import sent
-from tests.mount.mounting import Mount
+from tests.support.mount.copying import sent
+from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for
 
 SENDFILE = """

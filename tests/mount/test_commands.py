@@ -11,8 +11,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.mount.mounting import BIN, Mount
+from tests.support.control.calling import REFUSED, USAGE, Aspen
+from tests.support.mount.mounting import BIN, Mount
 
 
 @pytest.fixture(scope="module")

@@ -20,13 +20,13 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cluster.peers.settings import host_name
-from tests.mount.copying import copy_file_range
-from tests.mount.forking import UNFORKED, forked
-from tests.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid
-from tests.mount.networks import free_port
 from tests.mount.processes import Service
-from tests.mount.torture import Torture
-from tests.sizes import long_only, sized
+from tests.support.faults.torture import Torture
+from tests.support.mount.copying import copy_file_range
+from tests.support.mount.forking import UNFORKED, forked
+from tests.support.mount.mounting import BIN, ROOT, Mount, alive, find_keeper, read_pid
+from tests.support.mount.networks import free_port
+from tests.support.sizes import long_only, sized
 from tests.support.waiting import wait_for
 
 MOUNT_FAILED = 32  # mount(8)

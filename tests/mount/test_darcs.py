@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.features.forge.gits import run
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import run
+from tests.support.mount.mounting import Mount
 
 
 def test_darcs_records_pushes_pulls_and_checks(mount: Mount, tmp_path: Path) -> None:

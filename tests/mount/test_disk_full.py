@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount, alive
-from tests.sizes import long_only
+from tests.support.mount.mounting import Mount, alive
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

@@ -10,10 +10,10 @@ import pytest
 from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host.paths import StateDirectory
 from tests.mount.broken.sitecustomize import BUG
-from tests.mount.mounting import ROOT, Mount, alive
-from tests.mount.networks import without_mounts
 from tests.mount.processes import Service
-from tests.sizes import long_only
+from tests.support.mount.mounting import ROOT, Mount, alive
+from tests.support.mount.networks import without_mounts
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.usefixtures("unforked")

@@ -18,10 +18,10 @@ import pytest
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.mount_options import parse_mount
-from tests.mount.etcd_process import server_pid
-from tests.mount.mounting import Mount, alive
+from tests.support.mount.etcd_process import server_pid
+from tests.support.mount.mounting import Mount, alive
 from tests.support.waiting import wait_for
-from tests.web.self_signed import make
+from tests.support.web.self_signed import make
 
 BYTES = {"key", "range_end", "value", "name", "keys"}
 

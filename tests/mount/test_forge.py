@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make, refused, run
-from tests.mount.mounting import Mount
-from tests.sizes import long_only
+from tests.support.forge.gits import commit, git, make, refused, run
+from tests.support.mount.mounting import Mount
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 NOBODY = 65534

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.accounts import MANUAL, PEOPLE
-from tests.features.forge.gits import commit, make
-from tests.features.secrets.core.identity.people import new_key
-from tests.mount.clients import ClientHost, open_secrets
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import BIN
-from tests.mount.smart_http import Server
-from tests.mount.visitors import Visitor
-from tests.sizes import cases, sized
+from tests.support.forge.accounts import MANUAL, PEOPLE
+from tests.support.forge.gits import commit, make
+from tests.support.mount.clients import ClientHost, open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import BIN
+from tests.support.mount.smart_http import Server
+from tests.support.mount.visitors import Visitor
+from tests.support.secrets.people import new_key
+from tests.support.sizes import cases, sized
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount

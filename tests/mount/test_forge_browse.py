@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make, run
-from tests.mount.copying import sent
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import commit, git, make, run
+from tests.support.mount.copying import sent
+from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for
 
 NOBODY = 65534

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.calling import REFUSED, Aspen
-from tests.features.forge.gitea_answers import CREATED_NS, TOKEN, FakeGitea, at, issue, written
-from tests.features.forge.gits import PLAIN, commit, git, make, refused, run
-from tests.mount.forking import forked
-from tests.mount.mounting import BIN, Mount
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.forge.gitea_answers import CREATED_NS, TOKEN, FakeGitea, at, issue, written
+from tests.support.forge.gits import PLAIN, commit, git, make, refused, run
+from tests.support.mount.forking import forked
+from tests.support.mount.mounting import BIN, Mount
 
 _numbers = itertools.count(1)
 ALICE, BOB = 1234, 2345

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make, run
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import commit, git, make, run
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import Mount
 
 WRITER, READER = 4711, 4712
 RULE = '[[rules]]\nrefs = "refs/heads/main"\napprovals = 1\nchecks = ["ci/tests"]\n'

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make, refused, run
-from tests.features.forge.sequences import first_difference
-from tests.mount.mounting import ROOT, Mount
-from tests.sizes import sized
+from tests.support.forge.gits import commit, git, make, refused, run
+from tests.support.forge.sequences import first_difference
+from tests.support.mount.mounting import ROOT, Mount
+from tests.support.sizes import sized
 
 SIGNATURE = b"-----BEGIN PGP SIGNATURE-----\n\nc2lnbmVk\n-----END PGP SIGNATURE-----\n"
 

@@ -15,14 +15,14 @@ import pytest
 import requests
 
 from aspenfs.features.forge.core.pkt_line import FLUSH, NO_OBJECT, line
-from tests.features.forge.gits import commit, git, make, run
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import Mount
-from tests.mount.networks import ProxyNetwork
-from tests.mount.smart_http import EVERYTHING, Server
-from tests.sizes import sized
+from tests.support.forge.gits import commit, git, make, run
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.smart_http import EVERYTHING, Server
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
-from tests.web.self_signed import make as make_certificate
+from tests.support.web.self_signed import make as make_certificate
 
 FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
 PROTECTED = [{"refs": "refs/heads/main", "fast_forward": True}]

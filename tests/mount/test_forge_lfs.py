@@ -13,9 +13,9 @@ import pytest
 import requests
 
 from aspenfs.features.forge.core.lfs.pointers import Pointer
-from tests.features.forge.gits import git, make, run
-from tests.mount.mounting import Mount
-from tests.mount.smart_http import Server
+from tests.support.forge.gits import git, make, run
+from tests.support.mount.mounting import Mount
+from tests.support.mount.smart_http import Server
 
 CONTENT = os.urandom(2**20 + 5)
 LARGE = Pointer(sha256(CONTENT).hexdigest(), len(CONTENT))

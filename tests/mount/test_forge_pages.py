@@ -17,13 +17,13 @@ import pytest
 
 from aspenfs.client.connection import ControlClient
 from aspenfs.features.forge.cli import remotes
-from tests.browser import ENTER, TAB, Browser, chromium
-from tests.features.forge.gits import commit, git, make, run
-from tests.features.secrets.issuer import Issuer
-from tests.mount.commanding import says
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
-from tests.mount.visitors import Document, Visitor
+from tests.support.forge.gits import commit, git, make, run
+from tests.support.mount.commanding import says
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
+from tests.support.mount.visitors import Document, Visitor
+from tests.support.secrets.issuer import Issuer
+from tests.support.web.browser import ENTER, TAB, Browser, chromium
 
 MARKUP: Final = "\"'><i id=leak onclick=x>&"
 LARGE: Final = bytes(range(256)) * 9000

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make, refused
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import commit, git, make, refused
+from tests.support.mount.mounting import Mount
 
 _numbers = itertools.count(1)
 

@@ -11,10 +11,10 @@ from click.shell_completion import ShellComplete
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from tests.features.forge.gits import commit, git, make, refused
-from tests.mount.clusters import Cluster, Node
-from tests.mount.commanding import says
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import commit, git, make, refused
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.commanding import says
+from tests.support.mount.mounting import Mount
 
 ANN, BOB = 41234, 42345
 POLICY = f"""readers = ["*"]

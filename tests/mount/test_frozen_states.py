@@ -21,10 +21,10 @@ from typing import Any
 import pytest
 
 from aspenfs.features.exports.core import credentials
-from tests.mount import releases
-from tests.mount.mounting import BIN, Mount
-from tests.mount.networks import free_port
-from tests.sizes import cases
+from tests.support.mount import releases
+from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.networks import free_port
+from tests.support.sizes import cases
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.world import git
 

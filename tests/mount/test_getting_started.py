@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 
 PAGE = Path(__file__).parents[2] / "docs/getting-started.md"
 pytestmark = pytest.mark.mount

@@ -11,8 +11,8 @@ from unittest.mock import patch
 import pytest
 
 from aspenfs.client import connection
-from tests.cli.calling import REFUSED, UNREACHABLE, USAGE, Aspen
-from tests.mount.mounting import BIN, Mount
+from tests.support.control.calling import REFUSED, UNREACHABLE, USAGE, Aspen
+from tests.support.mount.mounting import BIN, Mount
 
 
 @pytest.fixture(scope="module")

@@ -23,10 +23,10 @@ from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX
 from aspenfs.features.hooks.core.delivery import HookDelivery
 from aspenfs.features.hooks.service import forward
-from tests.mount.commanding import expect
-from tests.mount.hooking import receiving
-from tests.mount.mounting import Mount, alive
-from tests.mount.networks import free_port
+from tests.support.events.hooking import receiving
+from tests.support.mount.commanding import expect
+from tests.support.mount.mounting import Mount, alive
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'

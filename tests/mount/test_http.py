@@ -19,11 +19,11 @@ from requests.adapters import HTTPAdapter
 from urllib3.connection import HTTPConnection
 from urllib3.connectionpool import HTTPConnectionPool
 
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
 from tests.mount.vault_api import Api
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
-from tests.web.self_signed import make
+from tests.support.web.self_signed import make
 
 NODE_VAULT: Final = "node-vault@0.12.0"
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.mount.mounting import Mount
-from tests.mount.torture import Torture
-from tests.sizes import sized
+from tests.support.faults.torture import Torture
+from tests.support.mount.mounting import Mount
+from tests.support.sizes import sized
 
 pytestmark = pytest.mark.mount
 ROUNDS = sized(3, long=5)  # the third also kills a start; tools/stress torture does more

@@ -9,8 +9,8 @@ from typing import Final
 
 import pytest
 
-from tests.mount.mounting import Mount
-from tests.mount.posix.calls import EXCHANGE, NOREPLACE, error, renameat2
+from tests.support.mount.calls import EXCHANGE, NOREPLACE, error, renameat2
+from tests.support.mount.mounting import Mount
 
 MIB: Final = 1 << 20
 RENAME_KEYS_MAX: Final = 58  # docs/dev/design/kv-paths.md

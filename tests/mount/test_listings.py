@@ -15,8 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount
-from tests.mount.posix.calls import (
+from tests.support.mount.calls import (
     EXCHANGE,
     Directory,
     error,
@@ -25,7 +24,8 @@ from tests.mount.posix.calls import (
     renameat2,
     touch,
 )
-from tests.sizes import sized
+from tests.support.mount.mounting import Mount
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 SHOWN_S = 30.0  # after a change from elsewhere; it takes milliseconds

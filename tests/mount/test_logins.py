@@ -15,12 +15,12 @@ from aspenfs import errors
 from aspenfs.features.exports.core import credentials, key_proof
 from aspenfs.features.exports.core.protocol import LoginRequest
 from aspenfs.features.exports.service import dial
-from tests.features.secrets.issuer import GITHUB, Issuer
-from tests.mount.clients import ClientHost, make_export, open_secrets
-from tests.mount.clusters import WAIT_S, Cluster
-from tests.mount.mounting import BIN
-from tests.mount.networks import free_port
-from tests.mount.smart_http import Server
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.mounting import BIN
+from tests.support.mount.networks import free_port
+from tests.support.mount.smart_http import Server
+from tests.support.secrets.issuer import GITHUB, Issuer
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.mount.mounting import BIN, ROOT, Mount
-from tests.mount.networks import without_mounts
+from tests.support.mount.mounting import BIN, ROOT, Mount
+from tests.support.mount.networks import without_mounts
 
 pytestmark = pytest.mark.mount
 Shell = Callable[[str], str]

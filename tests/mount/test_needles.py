@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.needles import Needles
+from tests.support.mount.needles import Needles
 
 SECRET = bytes(range(200, 216)) + b"\xff\xfe\xfb\xef"
 

@@ -16,13 +16,22 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.limits import MIB
-from tests.chunks.bucket.proxy import Proxy, full, half_body, healthy, late_listing
-from tests.chunks.bucket.servers import ACCESS_KEY, SECRET_KEY, Rclone
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import ROOT
-from tests.mount.networks import ProxyNetwork
-from tests.mount.storing import ask, aspen, assert_reads, content, problems, refused, wait_moved, write
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import ROOT
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.storing import (
+    ask,
+    aspen,
+    assert_reads,
+    content,
+    problems,
+    refused,
+    wait_moved,
+    write,
+)
+from tests.support.object_store.proxy import Proxy, full, half_body, healthy, late_listing
+from tests.support.object_store.servers import ACCESS_KEY, SECRET_KEY, Rclone
+from tests.support.sizes import long_only
 
 URL = "s3://chunks/demo"
 SIZE = 9 * MIB
@@ -235,7 +244,7 @@ def test_a_complete_backup_needs_no_old_object(hosts: Cluster, store: Rclone, bu
 def test_the_example_of_the_manual_runs_on_seaweedfs() -> None:
     page = (ROOT / "docs/object-store.md").read_text()
     (example,) = re.findall(r"(?s)```sh\nexport AWS_.*?\n(.*?)```", page)
-    command = [sys.executable, "-m", "tests.chunks.bucket.servers"]  # what tools/object_store runs
+    command = [sys.executable, "-m", "tests.support.object_store.servers"]  # what tools/object_store runs
     with (
         subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server,
         Cluster(1, network=ProxyNetwork(1)) as (node,),

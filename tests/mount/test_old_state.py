@@ -19,8 +19,8 @@ from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
-from tests.mount import releases
-from tests.mount.mounting import Mount
+from tests.support.mount import releases
+from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for
 
 KINDS = {"d": stat.S_ISDIR, "l": stat.S_ISLNK, "p": stat.S_ISFIFO, "-": stat.S_ISREG}

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.differential import Differential
-from tests.mount.mounting import Mount
-from tests.mount.snapshot import Node
-from tests.sizes import sized
+from tests.support.mount.differential import Differential
+from tests.support.mount.mounting import Mount
+from tests.support.mount.snapshot import Node
+from tests.support.sizes import sized
 
 
 class OnOverlays(Differential):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.client import Client
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 
 pytestmark = pytest.mark.mount
 

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from aspenfs.cli.aspen import aspen
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 
 
 def _aspen(mount: Mount, *arguments: object, exit_code: int = 0) -> str:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount, alive
-from tests.mount.posix.calls import touch
-from tests.mount.snapshot import differences, snapshot
-from tests.sizes import cases, sized
+from tests.support.mount.calls import touch
+from tests.support.mount.mounting import Mount, alive
+from tests.support.mount.snapshot import differences, snapshot
+from tests.support.sizes import cases, sized
 from tests.support.waiting import wait_for
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 
 NOBODY = 65534
 

@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner
 
 from aspenfs.features.secrets.cli.vault_import.source import read_token
-from tests.cli.calling import REFUSED, Aspen
-from tests.mount.mounting import Mount
 from tests.mount.vault_api import Api
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for
-from tests.web.self_signed import make
+from tests.support.web.self_signed import make
 
 
 @pytest.fixture(scope="module")

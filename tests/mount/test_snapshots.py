@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount import snapshot as looking
-from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import BIN
-from tests.mount.sample_tree import fill, tree
-from tests.mount.storing import ask, aspen, refused
-from tests.sizes import sized
+from tests.support.mount import snapshot as looking
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.mounting import BIN
+from tests.support.mount.sample_tree import fill, tree
+from tests.support.mount.storing import ask, aspen, refused
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
 

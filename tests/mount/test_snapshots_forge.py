@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make, run
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import commit, git, make, run
+from tests.support.mount.mounting import Mount
 
 ADA, BOB = 61001, 61002
 

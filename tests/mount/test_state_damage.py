@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.state.old_state import compact
-from tests.mount.mounting import Mount
-from tests.sizes import sized
+from tests.support.cluster.old_state import compact
+from tests.support.mount.mounting import Mount
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 FLIPS = int(os.environ.get("ASPEN_MOUNTED_FLIPS", sized(2, long=5)))

@@ -19,9 +19,9 @@ import pytest
 
 from aspenfs.client.connection import ControlClient
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from tests.mount import forking
-from tests.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in
-from tests.sizes import long_only
+from tests.support.mount import forking
+from tests.support.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 FAULTY = f"{Path(__file__).with_name('crashing')}:{ROOT}"

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import commit, git, make
-from tests.mount.holders import ask, start
-from tests.mount.mounting import Mount
+from tests.support.forge.gits import commit, git, make
+from tests.support.mount.holders import ask, start
+from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for
 
 # It holds a push whose objects are in the quarantine.

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.holders import hold_keys, hold_status
-from tests.mount.mounting import Mount, alive
-from tests.mount.networks import free_port
-from tests.mount.posix.calls import error
+from tests.support.mount.calls import error
+from tests.support.mount.holders import hold_keys, hold_status
+from tests.support.mount.mounting import Mount, alive
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'

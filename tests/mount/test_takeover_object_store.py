@@ -6,15 +6,15 @@ from collections.abc import Iterator
 import pytest
 
 from aspenfs.limits import MIB
-from tests.chunks.bucket.proxy import Proxy, healthy, silent
-from tests.chunks.bucket.servers import Rclone
-from tests.mount.clients import ClientHost, make_export, open_secrets
-from tests.mount.cluster.evaluating import Caller
-from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import sleeps_in
-from tests.mount.networks import ProxyNetwork
-from tests.mount.storing import assert_reads, wait_moved, write
-from tests.sizes import long_only
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.evaluating import Caller
+from tests.support.mount.mounting import sleeps_in
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.storing import assert_reads, wait_moved, write
+from tests.support.object_store.proxy import Proxy, healthy, silent
+from tests.support.object_store.servers import Rclone
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 SIZE = 300_000

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tests.mount.needles import Needles
+from tests.support.mount.needles import Needles
 
 NAME = "canary-cage"  # in the ledger and in the state: it shows that the search looks at the right places
 ZEROS = bytes(4096)

@@ -13,9 +13,9 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from tests.mount.commanding import expect
-from tests.mount.forking import forked
-from tests.mount.mounting import BIN, Mount, alive
+from tests.support.mount.commanding import expect
+from tests.support.mount.forking import forked
+from tests.support.mount.mounting import BIN, Mount, alive
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

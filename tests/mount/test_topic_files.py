@@ -19,9 +19,9 @@ import pytest
 from aspenfs.client.connection import ControlClient
 from aspenfs.fuse.streaming_files import WAITING_READS_MAX
 from aspenfs.limits import MIB
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
-from tests.mount.visitors import Visitor
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
+from tests.support.mount.visitors import Visitor
 from tests.support.waiting import wait_for
 
 _numbers = itertools.count()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import ROOT, Mount, alive, find_keeper, read_pid
+from tests.support.mount.mounting import ROOT, Mount, alive, find_keeper, read_pid
 
 
 @pytest.mark.usefixtures("unforked")  # tools/up recognizes a daemon by its command line

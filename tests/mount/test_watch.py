@@ -18,9 +18,9 @@ from aspenfs.cli.aspen import aspen
 from aspenfs.client.connection import ControlClient
 from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.fuse import mounts
-from tests.features.forge.gits import commit, git, make
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import BIN, Mount, alive
+from tests.support.forge.gits import commit, git, make
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import BIN, Mount, alive
 from tests.support.waiting import wait_for
 
 ANN = 41234

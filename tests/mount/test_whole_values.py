@@ -18,13 +18,13 @@ import pytest
 from aspenfs.client import Client, Op
 from aspenfs.kv.levels import SHARED_VALUES
 from aspenfs.limits import MIB
-from tests.mount import whole_readers
-from tests.mount.clients import ClientHost, add_client, open_secrets
-from tests.mount.fleets import Fleet, exporting_cluster
-from tests.mount.mounting import Mount
-from tests.mount.posix.calls import error
-from tests.mount.releases import THIRD, upgrade
-from tests.sizes import cases, long_only, sized
+from tests.support.mount import whole_readers
+from tests.support.mount.calls import error
+from tests.support.mount.clients import ClientHost, add_client, open_secrets
+from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.mounting import Mount
+from tests.support.mount.releases import THIRD, upgrade
+from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import wait_for
 
 OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"

@@ -5,8 +5,8 @@ from typing import Any
 import hvac
 import hvac.exceptions
 
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
 
 
 class Api:

@@ -12,9 +12,9 @@ import aspenfs
 from aspenfs import errors
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.tls import client_context
-from tests.features.secrets.issuer import Issuer
-from tests.outgoing.certificates import private_ca
-from tests.outgoing.proxy import proxying
+from tests.support.secrets.issuer import Issuer
+from tests.support.web.certificates import private_ca
+from tests.support.web.proxy import proxying
 
 ONCE = RequestLimits(attempts_max=1)
 WHOLE = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwhole"

@@ -9,7 +9,7 @@ from aspenfs.chunks.local.index import PrefixIndex
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.errors import NoSpace
 from aspenfs.sim.disk import SimDisk
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 CHUNKS = st.one_of(
     st.binary(min_size=1, max_size=40),

@@ -13,10 +13,10 @@ from aspenfs import errors
 from aspenfs.kv import keys as internal
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Record
-from tests.kv.subject import FakeClock, FakeEntropy
 from tests.properties.kv_commands import KEYS, transactions
 from tests.properties.kv_model import Model, Refused, Rows
-from tests.sizes import sized
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.sizes import sized
 
 LEASES = (1, 2)  # 3 is asked for and unknown
 

@@ -10,7 +10,7 @@ from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 keys = st.binary(max_size=2).map(lambda key: b"k" + key.translate(bytes(n % 3 for n in range(256))))
 bounds = st.one_of(keys, st.just(b""))

@@ -18,7 +18,7 @@ from aspenfs.features.kv.tree.paths import (
 )
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from tests.properties.kv_keys import keys
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 names = st.one_of(
     st.lists(

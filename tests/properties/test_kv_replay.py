@@ -18,10 +18,10 @@ from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import Record
-from tests.kv.replay import replayed, write_log
-from tests.kv.subject import FakeClock, FakeEntropy
 from tests.properties.kv_commands import log_commands
-from tests.sizes import sized
+from tests.support.kv.replay import replayed, write_log
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.sizes import sized
 
 ROOT = Path(__file__).parents[2]
 
@@ -43,7 +43,7 @@ def _state_by_engine(log: Sequence[bytes], batches: random.Random) -> MemoryStat
 
 def _hash_elsewhere(log: Path, seed: str) -> str:
     environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", "tests.kv.replay", str(log)]
+    command = [sys.executable, "-m", "tests.support.kv.replay", str(log)]
     done = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True, check=True)
     return done.stdout.strip()
 

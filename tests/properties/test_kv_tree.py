@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from aspenfs.features.kv.tree.paths import key_of, path_of
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import KEY_BYTES_MAX
-from tests.features.subject import KVSetup, Mounted, run
 from tests.properties.kv_keys import keys
-from tests.sizes import sized
+from tests.support.sizes import sized
+from tests.support.trees.subject import KVSetup, Mounted, run
 
 short = st.lists(
     st.sampled_from([b"/", b"a", b"a", b"b", b"-", b".", b"%", b"\0", b"0", b"\xff"]), min_size=1, max_size=5

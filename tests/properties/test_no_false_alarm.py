@@ -16,11 +16,11 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.wal import log
 from aspenfs.host.disk import RealDisk
 from aspenfs.kv.types import delete_range, put
-from tests.backup.backed_up import applied, read_file, write_file
-from tests.cluster.store.compared import compared_cluster
-from tests.cluster.store.node_on_disk import Node
-from tests.daemon.offline_check import check
-from tests.sizes import sized
+from tests.support.backup.backed_up import applied, read_file, write_file
+from tests.support.cluster.compared import compared_cluster
+from tests.support.cluster.node_on_disk import Node
+from tests.support.daemon.offline_check import check
+from tests.support.sizes import sized
 
 LIVES = int(os.environ.get("ASPEN_LIVES", sized(1, long=2)))
 SEGMENT_BYTES = 1 << 16

@@ -17,10 +17,10 @@ from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
 from aspenfs.features.secrets.core.seal.state import KEYRING
 from aspenfs.host.system import SystemEntropy
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
-from tests.sizes import sized
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
+from tests.support.sizes import sized
 
 STEPS = 40
 FAILURES = (errors.NoQuorum, errors.Conflict, errors.Sealed)

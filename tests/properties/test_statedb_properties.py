@@ -10,7 +10,7 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 # Few letters and lengths around the multiples of CHUNK, so that keys share chunks, end where a
 # chunk ends, and are prefixes of one another.

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import ConsumerGroup, Lane, Receipt, assign
 from aspenfs.features.topics.core.model import COMPETING, PARTITIONED, GroupSettings
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 KEYS: list[list[int]] = [[1, 1, 0, 2, 1, 2], [3, 0, 3, 3], []]  # of the messages in each lane
 TIMEOUT_MS = 100

@@ -22,7 +22,7 @@ from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.errors import Corrupt
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from tests.cluster.wal.wal_driver import Driver, open_wal
+from tests.support.cluster.wal_driver import Driver, open_wal
 
 u16 = st.integers(0, (1 << 16) - 1)
 u32 = st.integers(0, (1 << 32) - 1)

@@ -18,7 +18,7 @@ from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix, FileWorkload
 from tests.sim.scenario import Answer, Scenario
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 STEPS = 10_000
 

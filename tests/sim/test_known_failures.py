@@ -28,7 +28,7 @@ from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.threads import SimTask
 from tests.sim.scenario import NO_QUORUM, Answer, Scenario, value
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 ELECTION_MS = ELECTION_TICKS * TICK_MS
 SMALL: dict[str, Any] = {  # for small segments of the log

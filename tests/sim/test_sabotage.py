@@ -12,7 +12,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.sabotage import SABOTAGES, search
 from aspenfs.sim.scheduler import SECOND
 from tests.sim.scenario import Scenario
-from tests.sizes import long_only
+from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 

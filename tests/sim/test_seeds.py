@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.simulation import SimPlan, plan, run
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 STEPS = 4_000
 SEEDS = sized(8, long=240)

@@ -16,7 +16,7 @@ from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import SimPlan, describe, plan, run, shrink
 from aspenfs.sim.workloads.key_value import KvMix
-from tests.sizes import long_only, sized
+from tests.support.sizes import long_only, sized
 
 ROOT = Path(__file__).resolve().parents[2]
 

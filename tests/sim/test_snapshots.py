@@ -7,7 +7,7 @@ import pytest
 from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
-from tests.sizes import long_only
+from tests.support.sizes import long_only
 
 FAULTS = FaultMix(("crash_in_deletion",) * 2 + ("add", "partition"), 700 * MS, voters_min=2)
 FIRST_SEED = 7  # earlier seeds miss a figure; a stale number only costs time

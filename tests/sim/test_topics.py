@@ -18,7 +18,7 @@ from aspenfs.sim.workloads.journal import JournalWorkload
 from aspenfs.sim.workloads.services import SimClientTasks
 from aspenfs.sim.workloads.topics import TopicWorkload
 from tests.sim.scenario import Scenario
-from tests.sizes import long_only, sized
+from tests.support.sizes import long_only, sized
 
 SEEDS, STEPS = [2, 3, 5], 15_000
 

@@ -13,10 +13,10 @@ from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile, Tree
-from tests.coherence.locks import lock
-from tests.features.files.core.volumes import CALLER, Setup, run
-from tests.features.subject import Mounted
-from tests.vfs.mounts import shown
+from tests.support.coherence.locks import lock
+from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.trees.subject import Mounted
+from tests.support.vfs.mounts import shown
 
 
 def test_a_call_that_a_tree_does_not_implement_has_an_errno() -> None:

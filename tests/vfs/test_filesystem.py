@@ -20,9 +20,9 @@ from aspenfs.vfs.coherence import UNCACHED, Coherence, SingleNodeReads
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
-from tests.features.files.core.volumes import CALLER, Setup, run
-from tests.vfs.mounts import shown
-from tests.vfs.notices import Noted
+from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.vfs.mounts import shown
+from tests.support.vfs.notices import Noted
 
 
 def test_forget_reaches_the_tree_only_when_no_handle_is_open() -> None:

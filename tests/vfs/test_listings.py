@@ -11,7 +11,7 @@ import trio.testing
 from aspenfs.vfs import listings
 from aspenfs.vfs.listings import DOTS_BYTES, FIRST, Listings, place_of, used_after
 from aspenfs.vfs.tree import Tree
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 NODE = 1
 PAGE = 4096

@@ -8,7 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.vfs.permissions import check_setattr, in_group
 from aspenfs.vfs.tree import Attr, SetAttr
-from tests.features.subject import User
+from tests.support.trees.subject import User
 
 NOW = 1_000_000_000_000
 OWNER, OTHER, ROOT = User(1000, 100), User(1001, 101), User()

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from aspenfs.web.connection import HttpConnection, HttpPeer
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.engines import run
 
 
 def test_writes_to_a_full_socket_wait_and_keep_their_order() -> None:

@@ -19,7 +19,7 @@ from aspenfs.limits import HTTP_HEADER_BYTES_MAX
 from aspenfs.web.server import HttpServer
 from aspenfs.web.worker import client_of
 from tests.support.waiting import wait_for
-from tests.web.serving import DEADLINE_S, Served, drain, served
+from tests.support.web.serving import DEADLINE_S, Served, drain, served
 
 GET = b"GET /peer HTTP/1.1\r\nHost: x\r\n\r\n"
 LARGE = 50 << 20

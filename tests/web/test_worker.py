@@ -14,8 +14,8 @@ from starlette.routing import Route
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
-from tests.features.forge.hosted import in_trio
-from tests.web.serving import DEADLINE_S, drain, served
+from tests.support.forge.hosted import in_trio
+from tests.support.web.serving import DEADLINE_S, drain, served
 
 
 def test_a_route_that_refuses_a_long_body_unread_comes_to_its_end() -> None:

@@ -24,8 +24,8 @@ from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.host.disk import RealDisk
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
-from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials
-from tests.mount.networks import free_port
+from tests.support.cluster.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials
+from tests.support.mount.networks import free_port
 from tests.support.waiting import until
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import cpu_s, report

@@ -28,9 +28,9 @@ from aspenfs.features.exports.core import credentials
 from aspenfs.features.exports.core.export import Export
 from aspenfs.features.exports.core.protocol import FRAME_BYTES_MAX, Attach
 from aspenfs.features.exports.service import dial
-from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import free_port
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.benchmarks.cpu import keeper_of
 from tools.harness.figures import (

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 
-from tests.mount.mounting import BIN
+from tests.support.mount.mounting import BIN
 from tools.harness.figures import interleaved, median_ratio, new_samples, report
 from tools.harness.fixtures import new_mount
 

@@ -21,8 +21,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from aspenfs.control import protocol
-from tests.mount.clusters import Node
-from tests.mount.mounting import read_pid
+from tests.support.mount.clusters import Node
+from tests.support.mount.mounting import read_pid
 from tools.benchmarks.files import CREATE, KIB, MIB, create_file, read_file
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import Samples, cpu_s, in_turn, median_ratio, new_samples, report

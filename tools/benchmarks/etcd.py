@@ -22,9 +22,9 @@ from multiprocessing.connection import Connection
 import grpc
 
 from aspenfs.features.etcd.core.messages import METHODS, pb
-from tests.mount.clusters import Cluster
-from tests.mount.etcd_process import server_pid
-from tests.mount.networks import free_port
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.etcd_process import server_pid
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.benchmarks.watch import drain, following, measure, of_key, pids
 from tools.harness.dispatch import CLEANUP

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from tests.features.forge.gits import PLAIN, git
-from tests.mount.mounting import Mount
-from tests.mount.networks import usable_network
+from tests.support.forge.gits import PLAIN, git
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import usable_network
 from tools.harness.figures import interleaved, median, report
 from tools.harness.fixtures import new_cluster, new_mount, scratch, start_peer
 

@@ -19,8 +19,8 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from tests.features.forge.gits import PLAIN, git
-from tests.mount.smart_http import Server
+from tests.support.forge.gits import PLAIN, git
+from tests.support.mount.smart_http import Server
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import interleaved, report
 from tools.harness.fixtures import new_mount, scratch

@@ -10,8 +10,8 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.features.forge import gits
-from tests.mount.mounting import BIN, Mount
+from tests.support.forge import gits
+from tests.support.mount.mounting import BIN, Mount
 from tools.harness.figures import memory_mib, report
 from tools.harness.fixtures import new_mount
 

@@ -22,9 +22,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.features.forge.gits import commit, git
-from tests.features.forge.gits import run as run_program
-from tests.mount.smart_http import Server
+from tests.support.forge.gits import commit, git
+from tests.support.forge.gits import run as run_program
+from tests.support.mount.smart_http import Server
 from tools.harness.dispatch import ROOT
 from tools.harness.figures import in_turn, median_ratio, memory_mib, new_samples, print_table, save
 from tools.harness.fixtures import new_mount, scratch

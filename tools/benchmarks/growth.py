@@ -30,7 +30,7 @@ from typing import NamedTuple
 from rich.progress import track
 
 from aspenfs import errors
-from tests.mount.clusters import Node
+from tests.support.mount.clusters import Node
 from tests.support.waiting import wait_for
 from tools.benchmarks.files import KIB, create_file, read_file
 from tools.harness.dispatch import STOPPED

@@ -20,8 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.mount.networks import free_port
-from tests.web.self_signed import make
+from tests.support.mount.networks import free_port
+from tests.support.web.self_signed import make
 from tools.harness.figures import memory_mib, report
 from tools.harness.fixtures import new_mount, scratch
 

@@ -16,8 +16,8 @@ from contextlib import contextmanager, suppress
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.limits import READ_LEASE_MS, TICK_MS
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import HostNetwork
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import HostNetwork
 from tools.benchmarks.wirefilter import Wirefilter, require_wirefilter
 from tools.harness.figures import report
 from tools.harness.fixtures import connect, new_cluster, socket_of

@@ -14,7 +14,7 @@ from collections import defaultdict
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from tests.fuse.toydaemon import ToyDaemon
+from tests.support.fuse.toydaemon import ToyDaemon
 from tools.harness.figures import in_turn, report
 from tools.harness.fixtures import scratch
 

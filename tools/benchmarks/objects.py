@@ -37,9 +37,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from aspenfs.chunks.bucket.port import Bucket
 from aspenfs.limits import CACHE_BYTES_MIN, KIB, MIB, OBJECT_BYTES, OBJECT_READS_MAX, OBJECT_UPLOADS_MAX
-from tests.chunks.bucket.isolation import isolate_from_aws
-from tests.chunks.bucket.servers import BUCKET, SeaweedFS
-from tests.mount.networks import free_port
+from tests.support.mount.networks import free_port
+from tests.support.object_store.isolation import isolate_from_aws
+from tests.support.object_store.servers import BUCKET, SeaweedFS
 from tests.support.waiting import wait_for
 from tools.harness.figures import cpu_s, interleaved, memory_mib, print_table, save
 from tools.harness.fixtures import new_cluster, scratch, start_peer

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.mount.clusters import Node
+from tests.support.mount.clusters import Node
 from tools.harness.figures import in_turn, median_ratio, new_samples, print_table, save
 from tools.harness.fixtures import new_cluster
 

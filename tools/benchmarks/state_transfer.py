@@ -21,7 +21,7 @@ from aspenfs.cluster.transfer.server import StateTransferServer, digest_of_state
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import MIB
-from tests.cluster.transfer.transfer_wire import Wire
+from tests.support.cluster.transfer_wire import Wire
 from tools.harness.figures import print_table, print_values, save
 from tools.harness.fixtures import scratch
 

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.mount.clusters import Node
+from tests.support.mount.clusters import Node
 from tools.benchmarks import cpu
 from tools.benchmarks.files import KIB
 from tools.harness.dispatch import ROOT

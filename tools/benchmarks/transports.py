@@ -20,9 +20,9 @@ from collections import defaultdict
 
 from aspenfs.cluster.tunnel import sockets
 from aspenfs.limits import MIB
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import find_tunnels
-from tests.mount.networks import HostNetwork, IrohNetwork, NatNetwork
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import find_tunnels
+from tests.support.mount.networks import HostNetwork, IrohNetwork, NatNetwork
 from tools.benchmarks.kv import VALUE, Aspen
 from tools.benchmarks.wirefilter import Wirefilter, require_wirefilter
 from tools.harness.figures import Samples, cpu_s, interleaved, memory_mib, new_samples, report

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tests.mount.networks import free_port
+from tests.support.mount.networks import free_port
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, interleaved, median_ratio, new_samples, print_table, save
 from tools.harness.fixtures import new_mount, scratch

@@ -21,8 +21,8 @@ from typing import Any, BinaryIO
 from aspenfs.client.connection import ControlClient
 from aspenfs.control import protocol
 from aspenfs.limits import CONTROL_REQUESTS_MAX, MIB
-from tests.mount.clusters import Cluster
-from tests.mount.networks import usable_network
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import usable_network
 from tools.harness.figures import cpu_s, memory_mib, new_samples, print_table, print_values, save
 from tools.harness.fixtures import connect, new_cluster, socket_of
 

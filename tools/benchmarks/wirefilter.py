@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from socket import AF_UNIX, socket
 
-from tests.mount.networks import HostNetwork
+from tests.support.mount.networks import HostNetwork
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import scratch

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from aspenfs.client.connection import ControlClient
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import Mount
-from tests.mount.networks import Network, free_port
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import Network, free_port
 from tools.harness.dispatch import CLEANUP, ROOT
 
 DEADLINE_S = 24 * 3600  # after which a mount's watchdog aborts it

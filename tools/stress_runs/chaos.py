@@ -21,8 +21,8 @@ import argparse
 import random
 from pathlib import Path
 
-from tests.mount.chaos import USABLE_S, Broken, Chaos, Report
-from tests.mount.clusters import MODES
+from tests.support.faults.chaos import USABLE_S, Broken, Chaos, Report
+from tests.support.mount.clusters import MODES
 from tools.harness.figures import print_values, save
 
 QUICK = "--minutes 0.3 --usable-s 60"

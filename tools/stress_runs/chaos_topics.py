@@ -9,7 +9,7 @@ import argparse
 import random
 from pathlib import Path
 
-from tests.mount import chaos_topics
+from tests.support.faults import chaos_topics
 from tools.harness.figures import print_values, save
 
 QUICK = "--minutes 0.1"

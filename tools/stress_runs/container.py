@@ -15,7 +15,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from tests.mount.mounting import BIN, ROOT, alive
+from tests.support.mount.mounting import BIN, ROOT, alive
 from tests.support.waiting import wait_for
 
 PACKAGES = "systemd,systemd-sysv,dbus,python3,fuse3,git,acl,procps,curl,less,iproute2,man-db"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from tests.mount.mounting import ROOT
+from tests.support.mount.mounting import ROOT
 from tools.stress_runs.pythons import copy_checkout, run_steps, summarize
 
 BOUNDS = ["lowest", "newest"]

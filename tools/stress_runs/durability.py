@@ -20,8 +20,8 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.releases import Release
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.releases import Release
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import print_values

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import connect, new_mount, scratch
 from tools.stress_runs.etcd_comparison import servers

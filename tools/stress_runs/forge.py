@@ -7,8 +7,8 @@ import argparse
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from tests.features.forge.sequences import first_difference
-from tests.mount.mounting import Mount
+from tests.support.forge.sequences import first_difference
+from tests.support.mount.mounting import Mount
 from tools.harness.fixtures import scratch
 
 QUICK = "--seeds 1 --steps 5"

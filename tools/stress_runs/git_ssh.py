@@ -14,11 +14,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from tests.features.forge.gits import PLAIN
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import BIN
-from tests.mount.networks import ProxyNetwork, free_port
-from tests.mount.smart_http import Server
+from tests.support.forge.gits import PLAIN
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import BIN
+from tests.support.mount.networks import ProxyNetwork, free_port
+from tests.support.mount.smart_http import Server
 from tests.support.waiting import wait_for
 from tools.stress_runs.vault_comparison.servers import running
 

@@ -12,9 +12,9 @@ import subprocess
 from datetime import datetime
 from functools import partial
 
-from tests.features.forge.gits import PLAIN, commit, git, make
-from tests.features.forge.gits import run as run_program
-from tests.mount.mounting import BIN
+from tests.support.forge.gits import PLAIN, commit, git, make
+from tests.support.forge.gits import run as run_program
+from tests.support.mount.mounting import BIN
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import new_mount, scratch
 from tools.stress_runs.gitea_server import Gitea

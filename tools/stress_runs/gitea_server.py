@@ -15,8 +15,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
-from tests.features.forge.gits import git
-from tests.mount.networks import free_port
+from tests.support.forge.gits import git
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import scratch

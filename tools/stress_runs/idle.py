@@ -13,9 +13,9 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 from aspenfs.host import descriptors
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
-from tests.web.self_signed import make
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
+from tests.support.web.self_signed import make
 from tools.harness.figures import cpu_s, memory_mib
 
 QUICK = "--connections 10 --seconds 0.1"

@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 
 from aspenfs.cluster.tunnel import sockets
-from tests.mount.clusters import MODES
-from tests.mount.networks import namespaces_work, without_mounts
-from tests.mount.releases import Release
+from tests.support.mount.clusters import MODES
+from tests.support.mount.networks import namespaces_work, without_mounts
+from tests.support.mount.releases import Release
 from tools.harness.figures import print_table, print_values, save
 from tools.stress_runs.life_episodes.run import EPISODES, NEED_KEEPER, SNAPSHOT, Life, Report, possible
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.daemon.status.metrics import SUCCESSORS
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

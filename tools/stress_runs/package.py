@@ -13,7 +13,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.mount.mounting import BIN, ROOT
+from tests.support.mount.mounting import BIN, ROOT
 from tests.support.waiting import wait_for
 from tools.stress_runs.container import Container, build_root
 

@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from tests.mount.clusters import MODES, Cluster
-from tests.mount.differential import Difference, Differential
-from tests.mount.fleets import Fleet, catch_up_nth, exporting_cluster
-from tests.mount.mounting import Mount
-from tests.mount.places import ext4_directory
+from tests.support.mount.clusters import MODES, Cluster
+from tests.support.mount.differential import Difference, Differential
+from tests.support.mount.fleets import Fleet, catch_up_nth, exporting_cluster
+from tests.support.mount.mounting import Mount
+from tests.support.mount.places import ext4_directory
 from tools.harness.fixtures import new_mount
 
 QUICK = "--seconds 0 --steps 100"

@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.mount.mounting import ROOT
+from tests.support.mount.mounting import ROOT
 
 SYSTEM = "system"
 VERSIONS = [SYSTEM, "3.12", "3.13", "3.14"]

@@ -12,7 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from tests.mount.clusters import Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 
 QUICK = "--minutes 0.1 --processes 1"
 PATIENCE_S: Final = 30.0

@@ -12,8 +12,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.stress_runs.vault_comparison import servers
 

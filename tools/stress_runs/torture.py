@@ -12,8 +12,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.mount.mounting import Mount
-from tests.mount.torture import Damaged, Round, Torture
+from tests.support.faults.torture import Damaged, Round, Torture
+from tests.support.mount.mounting import Mount
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import print_values, save
 

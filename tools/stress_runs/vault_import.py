@@ -16,8 +16,8 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
 from tools.stress_runs.vault_comparison import servers
 
 ISSUER = ed25519.Ed25519PrivateKey.generate()

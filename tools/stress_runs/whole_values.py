@@ -18,11 +18,11 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-from tests.mount import whole_readers
-from tests.mount.clients import ClientHost, make_export, open_secrets
-from tests.mount.clusters import Cluster
-from tests.mount.networks import free_port, usable_network
-from tests.mount.whole_readers import SIZES, is_whole, value
+from tests.support.mount import whole_readers
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import free_port, usable_network
+from tests.support.mount.whole_readers import SIZES, is_whole, value
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 

@@ -9,8 +9,8 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
-from tests.chunks.bucket.proxy import Proxy, error, full, lost_answer
-from tests.chunks.bucket.servers import BUCKET, LOGIN, Rclone
+from tests.support.object_store.proxy import Proxy, error, full, lost_answer
+from tests.support.object_store.servers import BUCKET, LOGIN, Rclone
 from tests.support.waiting import wait_for
 
 

@@ -17,8 +17,8 @@ from aspenfs.chunks.bucket import logins
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.s3_requests import S3Requests
-from tests.chunks.bucket.proxy import Fault, Proxy, error, page
-from tests.chunks.bucket.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
+from tests.support.object_store.proxy import Fault, Proxy, error, page
+from tests.support.object_store.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
 
 NOWHERE = "http://127.0.0.1:0"
 KEYS = {"AccessKeyId": ACCESS_KEY, "SecretAccessKey": SECRET_KEY, "Expiration": "2999-01-01T00:00:00Z"}

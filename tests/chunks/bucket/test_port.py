@@ -9,7 +9,7 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.bucket.port import Bucket, BucketAddress, parse_url
 from tests.chunks.bucket.memory import MemoryBucket
-from tests.chunks.bucket.servers import Rclone, SeaweedFS
+from tests.support.object_store.servers import Rclone, SeaweedFS
 
 
 @pytest.fixture(scope="module", params=[None, SeaweedFS, Rclone])

@@ -24,7 +24,7 @@ from aspenfs.chunks.bucket.s3_requests import S3Requests
 from aspenfs.chunks.bucket.session import locate
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemEntropy
-from tests.chunks.bucket.proxy import (
+from tests.support.object_store.proxy import (
     Answer,
     Fault,
     Proxy,
@@ -36,7 +36,7 @@ from tests.chunks.bucket.proxy import (
     page,
     silent,
 )
-from tests.chunks.bucket.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
+from tests.support.object_store.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
 from tests.support.waiting import wait_for
 
 DATA = bytes(range(256)) * 100

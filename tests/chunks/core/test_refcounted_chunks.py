@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from tests.features.files.core.volumes import Setup
-from tests.features.forge.hosted import in_trio
+from tests.support.files.volumes import Setup
+from tests.support.forge.hosted import in_trio
 
 
 def test_a_chunk_of_two_pushes_is_pinned_until_both_release_it() -> None:

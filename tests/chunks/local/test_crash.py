@@ -14,7 +14,7 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.seams import DiskFile
 from aspenfs.sim.disk import SimDisk, SimFile, SimulatedCrash
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 SEGMENT_BYTES = 4096
 

@@ -20,8 +20,8 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.limits import KIB, MIB, OBJECT_GRACE_S
 from tests.chunks.bucket.memory import MemoryBucket
-from tests.chunks.replication.chunk_cluster import TrioClock, chunk, cluster, run
-from tests.features.files.core.volumes import CALLER
+from tests.support.cluster.chunk_cluster import TrioClock, chunk, cluster, run
+from tests.support.files.volumes import CALLER
 
 CLUSTER_ID = b"c" * 16
 CACHE_BYTES = MIB

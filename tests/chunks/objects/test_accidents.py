@@ -13,7 +13,7 @@ from aspenfs.chunks.objects.tier import SWEEP_S
 from aspenfs.limits import KIB
 from tests.chunks.bucket.memory import MemoryBucket
 from tests.chunks.objects.sites import chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk
+from tests.support.cluster.chunk_cluster import chunk
 from tests.support.waiting import until
 
 

@@ -9,7 +9,7 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.objects import orphan_objects, rows
 from aspenfs.chunks.objects.tier import SWEEP_S
 from tests.chunks.objects.sites import CACHE_BYTES, chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import TrioClock, chunk
+from tests.support.cluster.chunk_cluster import TrioClock, chunk
 from tests.support.waiting import until
 
 

@@ -17,7 +17,7 @@ from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.kv.types import put
 from aspenfs.limits import CHUNK_FACTS_MAX, MIB, OBJECT_BYTES, OBJECT_UPLOADS_MAX
 from tests.chunks.objects.sites import chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk
+from tests.support.cluster.chunk_cluster import chunk
 from tests.support.waiting import until
 
 

@@ -16,7 +16,7 @@ from aspenfs.features.files.core.read_ahead import ReadAhead
 from aspenfs.kv.types import delete
 from aspenfs.limits import MIB
 from tests.chunks.objects.sites import chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk
+from tests.support.cluster.chunk_cluster import chunk
 from tests.support.waiting import until
 
 

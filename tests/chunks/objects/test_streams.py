@@ -14,7 +14,7 @@ from aspenfs.chunks.replication.push import RENEW_S, SPREAD_S
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.limits import MIB, OBJECT_BYTES, SMALL_CHUNK_BYTES
 from tests.chunks.objects.sites import chunks, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk, on_disk
+from tests.support.cluster.chunk_cluster import chunk, on_disk
 from tests.support.waiting import until
 
 LARGE = chunk(1, SMALL_CHUNK_BYTES)

@@ -12,8 +12,8 @@ from aspenfs.kv.types import add, merge
 from aspenfs.limits import KIB, MIB, OBJECT_CHUNKS_MAX, OBJECT_WAIT_S
 from aspenfs.vfs.tree import Usage
 from tests.chunks.objects.sites import CACHE_BYTES, chunks, later, site, virtual
-from tests.chunks.replication.chunk_cluster import chunk, damage
-from tests.features.files.core.volumes import CALLER
+from tests.support.cluster.chunk_cluster import chunk, damage
+from tests.support.files.volumes import CALLER
 from tests.support.waiting import until
 
 GONE = errors.BucketUnavailable("the store is gone")

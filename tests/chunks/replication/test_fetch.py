@@ -12,8 +12,8 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.fetch import HEDGE_S, REQUEST_TIMEOUT_S
 from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
-from tests.chunks.replication.chunk_cluster import Cluster, Node, chunk, cluster, damage, run
-from tests.features.subject import ROOT
+from tests.support.cluster.chunk_cluster import Cluster, Node, chunk, cluster, damage, run
+from tests.support.trees.subject import ROOT
 from tests.support.waiting import until
 
 

@@ -12,7 +12,7 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.garbage import PERIOD_S, ROWS
 from aspenfs.limits import CHUNK_PIN_S
-from tests.chunks.replication.chunk_cluster import Cluster, chunk, cluster, run
+from tests.support.cluster.chunk_cluster import Cluster, chunk, cluster, run
 from tests.support.waiting import until
 
 AFTER_PINS_S = 1.3 * CHUNK_PIN_S + 2 * PERIOD_S

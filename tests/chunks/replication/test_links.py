@@ -13,8 +13,8 @@ from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.host.disk import RealDisk
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB, MIB
-from tests.chunks.replication.chunk_cluster import chunk, on_disk
-from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running
+from tests.support.cluster.chunk_cluster import chunk, on_disk
+from tests.support.cluster.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running
 from tests.support.waiting import until
 
 

@@ -20,8 +20,8 @@ from aspenfs.features.files.core import layout
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.types import GREATER, absent, compare_field, put
 from aspenfs.limits import CHUNK_ASK_MAX, CHUNK_BYTES_MAX
-from tests.features.files.core.volumes import CALLER, Setup
-from tests.features.files.core.volumes import run as run_on_volume
+from tests.support.files.volumes import CALLER, Setup
+from tests.support.files.volumes import run as run_on_volume
 
 SECOND = 10**9
 

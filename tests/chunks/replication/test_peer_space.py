@@ -7,7 +7,7 @@ from aspenfs import errors
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.peer_space import MARGIN_BYTES, POLL_NS, VALID_NS
 from aspenfs.limits import AHEAD_BYTES_MAX, MIB
-from tests.chunks.replication.chunk_cluster import Cluster, chunk, cluster, run
+from tests.support.cluster.chunk_cluster import Cluster, chunk, cluster, run
 
 LEAST_BYTES = MARGIN_BYTES + 3 * AHEAD_BYTES_MAX
 

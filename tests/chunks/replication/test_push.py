@@ -11,8 +11,8 @@ from aspenfs.chunks.replication import push, wire
 from aspenfs.chunks.replication.push import RENEW_S, has_majority
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.limits import CHUNK_PIN_S, CHUNK_PUSH_BYTES_MAX, CHUNK_PUSH_QUEUE_MAX, MIB, PROPOSAL_TIMEOUT_MS
-from tests.chunks.replication.chunk_cluster import Cluster, chunk, cluster, damage, on_disk, run
-from tests.features.files.core.volumes import CALLER
+from tests.support.cluster.chunk_cluster import Cluster, chunk, cluster, damage, on_disk, run
+from tests.support.files.volumes import CALLER
 from tests.support.waiting import until
 
 TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000

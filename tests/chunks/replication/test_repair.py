@@ -11,7 +11,7 @@ from aspenfs.chunks.replication import repair, wire
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.limits import KIB
-from tests.chunks.replication.chunk_cluster import Cluster, chunk, cluster, run
+from tests.support.cluster.chunk_cluster import Cluster, chunk, cluster, run
 from tests.support.waiting import until
 
 COUNT = 300

@@ -19,10 +19,10 @@ from aspenfs.daemon.status.cluster import _clock_metrics
 from aspenfs.host.identity import Incarnation
 from aspenfs.kv.types import put
 from aspenfs.limits import CLOCK_CLEAN_S
-from tests.cluster.peers.nodes import CLOCK, Row, make_authority, make_credentials
-from tests.cluster.store.driver import open_store
-from tests.cluster.store.store_cluster import StoreCluster, grown
-from tests.kv.subject import FakeClock
+from tests.support.cluster.driver import open_store
+from tests.support.cluster.nodes import CLOCK, Row, make_authority, make_credentials
+from tests.support.cluster.store_cluster import StoreCluster, grown
+from tests.support.kv.subject import FakeClock
 from tests.support.waiting import until
 
 PERIOD_S = 0.1

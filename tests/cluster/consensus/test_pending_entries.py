@@ -17,7 +17,7 @@ from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import Operation, delete, delete_range, get, merge, patch, put
-from tests.cluster.store.store_cluster import store_cluster
+from tests.support.cluster.store_cluster import store_cluster
 
 SEVEN, EIGHT = pack_u64(7), pack_u64(8)
 

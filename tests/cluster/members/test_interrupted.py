@@ -20,9 +20,9 @@ from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.refusals import REMOVED
 from aspenfs.kv import levels
-from tests.chunks.replication.chunk_cluster import run
 from tests.cluster.store.lone_leader import acknowledge, propose
 from tests.cluster.store.lone_leader import store as store
+from tests.support.cluster.chunk_cluster import run
 
 
 def depose(store: NodeStore) -> None:

@@ -19,9 +19,9 @@ from aspenfs.host import identity
 from aspenfs.host.refusals import REMOVED
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from tests.cluster.store.store_cluster import StoreCluster, leader_of, store_cluster
-from tests.cluster.transfer.transfer_wire import Wire
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster
+from tests.support.cluster.transfer_wire import Wire
+from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 

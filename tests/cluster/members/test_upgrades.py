@@ -19,7 +19,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from tests.cluster.store.store_cluster import StoreCluster, leader_of, store_cluster
+from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster
 from tests.support.waiting import until
 
 OLD, NEW = levels.FIRST, levels.KNOWN

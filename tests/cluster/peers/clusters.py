@@ -23,7 +23,7 @@ from aspenfs.host import identity
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Compare, Operation, absent, put
 from aspenfs.seams import Clock
-from tests.cluster.peers.nodes import CLOCK, ENTROPY
+from tests.support.cluster.nodes import CLOCK, ENTROPY
 
 PREFIX, END = b"c/member/", b"c/member0"
 

@@ -12,7 +12,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.errors import InvalidArgument, NotSupported, PeerUnreachable
 from aspenfs.limits import PEER_ADDRESSES_MAX, PEER_PORT
-from tests.cluster.peers.nodes import in_trio
+from tests.support.cluster.nodes import in_trio
 
 
 @pytest.mark.parametrize(("text", "host", "port"), [

@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import ca, frames, join, settings, tickets
 from aspenfs.cluster.peers.addresses import PeerAddress
 from tests.cluster.peers.clusters import running_cluster
-from tests.cluster.peers.nodes import in_trio
+from tests.support.cluster.nodes import in_trio
 
 KEY: Any = Ed25519PrivateKey.from_private_bytes(bytes(32))
 

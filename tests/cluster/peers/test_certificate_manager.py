@@ -17,8 +17,8 @@ from aspenfs.host import identity
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import CERTIFICATE_S
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
-from tests.cluster.peers.nodes import in_trio
-from tests.sizes import long_only
+from tests.support.cluster.nodes import in_trio
+from tests.support.sizes import long_only
 from tests.support.waiting import until
 
 

@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 from aspenfs.cluster.peers.channel import PeerChannel
-from tests.cluster.peers.nodes import make_authority, make_credentials
 from tests.cluster.peers.tls_pair import frame, pair
+from tests.support.cluster.nodes import make_authority, make_credentials
 
 
 def test_no_frame_overtakes_one_that_filled_the_socket_before_the_writer_started(tmp_path: Path) -> None:

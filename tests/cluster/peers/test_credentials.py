@@ -11,7 +11,7 @@ from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
 from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
-from tests.cluster.peers.nodes import CLOCK, ENTROPY, make_authority, make_credentials
+from tests.support.cluster.nodes import CLOCK, ENTROPY, make_authority, make_credentials
 
 FILES = [identity.LOG_ID_FILE, identity.CA_KEY_FILE, identity.CA_BUNDLE_FILE, identity.NODE_KEY_FILE,
          identity.NODE_CERTIFICATE_FILE]  # fmt: skip

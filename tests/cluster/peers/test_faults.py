@@ -12,8 +12,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.limits import PEER_IDLE_MS
-from tests.cluster.peers.nodes import Node, Row, in_trio, make_nodes, message, running
-from tests.faultproxy import FaultProxy, running_proxy
+from tests.support.cluster.nodes import Node, Row, in_trio, make_nodes, message, running
+from tests.support.faults.faultproxy import FaultProxy, running_proxy
 from tests.support.waiting import until
 
 

@@ -22,7 +22,7 @@ from aspenfs.cluster.peers.frames import (
 )
 from aspenfs.cluster.raft.messages import from_wire
 from aspenfs.limits import PEER_FRAME_BYTES_MAX, PEER_ITEMS_MAX, PEER_REQUEST_BYTES_MAX
-from tests.cluster.peers.nodes import message
+from tests.support.cluster.nodes import message
 
 HELLO = PeerHello(LinkKind.BULK, b"c" * 16, (1 << 63) - 1, 7, (1 << 64) - 1)
 JOIN = JoinRequest(b"c" * 16, b"s" * 20, b"csr", b"b" * 16, "node", ("a:1", "b:2"), True)

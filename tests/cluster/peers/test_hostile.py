@@ -32,7 +32,7 @@ from aspenfs.limits import (
     PEER_IDLE_MS,
     PEER_UNAUTHENTICATED_MAX,
 )
-from tests.cluster.peers.nodes import (
+from tests.support.cluster.nodes import (
     CLOCK,
     CLUSTER_ID,
     SECONDS_MAX,
@@ -44,7 +44,7 @@ from tests.cluster.peers.nodes import (
     make_credentials,
     message,
 )
-from tests.sizes import sized
+from tests.support.sizes import sized
 from tests.support.waiting import until, wait_for
 
 EXAMPLES = settings(

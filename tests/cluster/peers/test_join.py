@@ -15,8 +15,8 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.host import identity
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
 from tests.cluster.peers.clusters import Row, running_cluster
-from tests.cluster.peers.nodes import ENTROPY, in_trio
-from tests.kv.subject import FakeClock
+from tests.support.cluster.nodes import ENTROPY, in_trio
+from tests.support.kv.subject import FakeClock
 from tests.support.waiting import until
 
 

@@ -12,7 +12,7 @@ from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType, PeerHello, Pee
 from aspenfs.host.refusals import OUTDATED
 from aspenfs.kv import levels
 from tests.cluster.peers.clusters import running_cluster
-from tests.cluster.peers.nodes import CLUSTER_ID, Node, in_trio, make_authority, make_credentials, running
+from tests.support.cluster.nodes import CLUSTER_ID, Node, in_trio, make_authority, make_credentials, running
 from tests.support.waiting import until
 
 OLD, NEW = levels.FIRST, levels.KNOWN

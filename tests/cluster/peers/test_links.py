@@ -17,8 +17,8 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.server import IncomingChannel
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.limits import PEER_LINK_BYTES_MAX, PEER_LINK_S_MAX, PEER_PING_MS, PEER_REQUESTS_MAX
-from tests.cluster.peers.nodes import make_authority, make_credentials
 from tests.cluster.peers.tls_pair import pair
+from tests.support.cluster.nodes import make_authority, make_credentials
 
 
 class Connection:

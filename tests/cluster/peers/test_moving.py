@@ -13,7 +13,7 @@ from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.frames import LinkKind, PeerHello, PeerWelcome
 from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_PREVIOUS_NONCES_MAX
-from tests.cluster.peers.nodes import (
+from tests.support.cluster.nodes import (
     CLUSTER_ID,
     Node,
     Row,

@@ -21,7 +21,7 @@ from aspenfs.limits import (
     PEER_REQUESTS_MAX,
     PEER_SMALL_REQUEST_BYTES,
 )
-from tests.cluster.peers.nodes import (
+from tests.support.cluster.nodes import (
     Node,
     Row,
     in_trio,

@@ -8,7 +8,7 @@ import trio
 from aspenfs.cluster.peers import channel, frames
 from aspenfs.cluster.peers.frames import Direction, LinkKind
 from aspenfs.cluster.peers.network import LinkStates
-from tests.cluster.peers.nodes import Row, in_trio, make_nodes, message, running
+from tests.support.cluster.nodes import Row, in_trio, make_nodes, message, running
 from tests.support.waiting import until
 
 NOWHERE = ("127.0.0.1:9",)

@@ -13,7 +13,7 @@ from aspenfs.cluster.peers import frames, links
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType
 from aspenfs.cluster.peers.server import open_listeners
-from tests.cluster.peers.nodes import (
+from tests.support.cluster.nodes import (
     Node,
     Row,
     in_trio,

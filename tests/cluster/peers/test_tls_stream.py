@@ -12,8 +12,8 @@ from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import ProtocolError
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
-from tests.cluster.peers.nodes import in_trio, make_authority, make_credentials
 from tests.cluster.peers.tls_pair import frame, pair
+from tests.support.cluster.nodes import in_trio, make_authority, make_credentials
 
 
 @pytest.fixture

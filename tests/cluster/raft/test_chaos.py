@@ -6,7 +6,7 @@ What seeds have found has tests of its own, which say what it was.
 import pytest
 
 from tests.cluster.raft.chaos import Chaos
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 
 @pytest.mark.parametrize("seed", range(sized(20, long=60)))

@@ -16,8 +16,8 @@ from aspenfs.cluster.state.scrubber import before_start
 from aspenfs.errors import Corrupt
 from aspenfs.kv import records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from tests.cluster.state.old_state import compact
-from tests.sizes import long_only, sized
+from tests.support.cluster.old_state import compact
+from tests.support.sizes import long_only, sized
 
 FLIPS = int(os.environ.get("ASPEN_FLIPS", sized(60, long=150)))
 Items = dict[bytes, Record]

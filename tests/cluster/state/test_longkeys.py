@@ -6,7 +6,7 @@ from pathlib import Path
 
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
-from tests.cluster.transfer.transfer_wire import record
+from tests.support.cluster.transfer_wire import record
 
 
 def test_every_range_has_the_keys_of_a_sorted_list_in_both_directions(tmp_path: Path) -> None:

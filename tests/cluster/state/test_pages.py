@@ -17,7 +17,7 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.cluster.state.pages import PageWalker
 from aspenfs.cluster.state.row_salvage import collect
 from aspenfs.errors import Corrupt
-from tests.cluster.transfer.transfer_wire import META, record
+from tests.support.cluster.transfer_wire import META, record
 from tests.support.waiting import until
 
 PAGE = min(mmap.PAGESIZE, 32_768)

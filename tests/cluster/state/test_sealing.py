@@ -21,7 +21,7 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.errors import Corrupt
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS
-from tests.cluster.state.old_state import unseal
+from tests.support.cluster.old_state import unseal
 
 Items = dict[bytes, Record]
 

@@ -18,9 +18,9 @@ from aspenfs.cluster.state.check import verify_file
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.errors import Corrupt, StorageError
 from aspenfs.kv.types import Record
-from tests.cluster.store.driver import open_store
-from tests.cluster.transfer.transfer_wire import META, record
-from tests.sizes import sized
+from tests.support.cluster.driver import open_store
+from tests.support.cluster.transfer_wire import META, record
+from tests.support.sizes import sized
 
 LIVES = int(os.environ.get("ASPEN_LIVES", sized(3, long=6)))
 

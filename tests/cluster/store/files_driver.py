@@ -1,7 +1,7 @@
 """files/ without a kernel, over a log and blobs on a simulated disk: one life of it, op by op.
 
 Used by test_power_loss_files.py. The operations and what they must lead to are those of the load on real
-mounts (tests/mount/load_model.py); here `FilesTree` is called directly.
+mounts (tests/support/faults/load_model.py); here `FilesTree` is called directly.
 """
 
 import random
@@ -20,10 +20,10 @@ from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.sim.disk import SimDisk
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
-from tests.cluster.store.driver import hash_of
-from tests.features.files.core.volumes import CALLER
-from tests.kv.subject import FakeClock, FakeEntropy
-from tests.mount.load_model import Model, Operation, Seen, pattern
+from tests.support.cluster.driver import hash_of
+from tests.support.faults.load_model import Model, Operation, Seen, pattern
+from tests.support.files.volumes import CALLER
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 WAL_SEGMENT_BYTES = 1 << 16  # so that the log rolls over and is trimmed
 SEGMENT_BYTES = 1 << 18

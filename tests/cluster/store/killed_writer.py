@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from tests.cluster.store.driver import hash_of, load, open_store, running
+from tests.support.cluster.driver import hash_of, load, open_store, running
 
 
 def say(*words: object) -> None:

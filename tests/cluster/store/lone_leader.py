@@ -10,7 +10,7 @@ import trio
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.store.node_store import NodeStore
-from tests.cluster.store.driver import open_store
+from tests.support.cluster.driver import open_store
 
 
 def propose(store: NodeStore, kind: ChangeKind, node: int) -> None:

@@ -16,7 +16,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.kv.commands import Command
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.types import Operation, add, append, delete, merge, put
-from tests.cluster.store.compared import ComparedCluster, compared_cluster
+from tests.support.cluster.compared import ComparedCluster, compared_cluster
 from tests.support.waiting import until
 
 KEY = b"f/test"

@@ -14,8 +14,8 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.kv import commands, types
 from aspenfs.kv.types import absent, append, delete, merge, put
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from tests.cluster.store.driver import hash_of
-from tests.cluster.store.store_cluster import SECONDS_MAX, store_cluster
+from tests.support.cluster.driver import hash_of
+from tests.support.cluster.store_cluster import SECONDS_MAX, store_cluster
 from tests.support.waiting import until
 
 BOUND_S = PROPOSAL_TIMEOUT_MS / 1000 - 1  # sooner than by the setting that it replaces

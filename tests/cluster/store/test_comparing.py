@@ -11,10 +11,10 @@ from aspenfs import errors
 from aspenfs.cluster.store.checkpoints import CheckpointDigest
 from aspenfs.cluster.store.divergence import CHECKPOINT, COMPARE, DivergenceDetector
 from aspenfs.cluster.store.node_store import NodeStore
-from tests.chunks.replication.chunk_cluster import run
 from tests.cluster.store.lone_leader import store as store
-from tests.cluster.transfer.transfer_wire import Wire
-from tests.kv.subject import FakeClock
+from tests.support.cluster.chunk_cluster import run
+from tests.support.cluster.transfer_wire import Wire
+from tests.support.kv.subject import FakeClock
 
 
 def divergence_of(store: NodeStore, wire: Wire) -> DivergenceDetector:

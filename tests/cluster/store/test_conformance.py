@@ -8,7 +8,7 @@ import trio
 
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.kv.store import Store
-from tests.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
+from tests.support.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
 
 
 class TestNodeStore(Conformance):

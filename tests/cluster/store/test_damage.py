@@ -13,7 +13,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer.server import digest_of_state
 from aspenfs.kv import keys
 from aspenfs.kv.types import append, delete, get, merge, put
-from tests.cluster.store.driver import open_store, running
+from tests.support.cluster.driver import open_store, running
 
 
 def damage(directory: Path, key: bytes, at: int = TAIL - 1) -> None:

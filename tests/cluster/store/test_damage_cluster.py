@@ -11,8 +11,8 @@ from aspenfs import errors
 from aspenfs.cluster.store.divergence import ROW_KEY
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.kv.types import append, merge, put
-from tests.cluster.store.compared import ComparedCluster, compared_cluster
-from tests.cluster.store.driver import hash_of
+from tests.support.cluster.compared import ComparedCluster, compared_cluster
+from tests.support.cluster.driver import hash_of
 from tests.support.waiting import until
 
 Found = Callable[[ComparedCluster, NodeStore], Coroutine[Any, Any, None]]

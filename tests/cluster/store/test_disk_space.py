@@ -12,8 +12,8 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import NoSpace
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, SYNC_INTERVAL_MS
-from tests.cluster.store.driver import running, until_it_accepts
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.cluster.driver import running, until_it_accepts
+from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 

@@ -15,8 +15,8 @@ from aspenfs.cluster.store.checkpoints import UNREADABLE
 from aspenfs.cluster.store.divergence import DigestComparison, majority, pack, unpack
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.kv.types import append, merge, put
-from tests.cluster.store.compared import ComparedCluster, compared_cluster
-from tests.cluster.store.driver import hash_of
+from tests.support.cluster.compared import ComparedCluster, compared_cluster
+from tests.support.cluster.driver import hash_of
 from tests.support.waiting import until
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32

@@ -17,7 +17,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.types import Event, delete, put
 from aspenfs.limits import MIB, OVERLAY_BYTES_MAX
 from aspenfs.sim.disk import SimDisk
-from tests.cluster.store.driver import fill, hash_of, load, open_store, running, until_it_accepts
+from tests.support.cluster.driver import fill, hash_of, load, open_store, running, until_it_accepts
 from tests.support.waiting import until
 
 

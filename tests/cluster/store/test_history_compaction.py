@@ -22,9 +22,9 @@ from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.state import internal
 from aspenfs.kv.types import Record, delete, delete_range, put
 from aspenfs.limits import MIB
-from tests.cluster.store.driver import open_store, running
-from tests.kv.subject import FakeClock, FakeEntropy
-from tests.sizes import sized
+from tests.support.cluster.driver import open_store, running
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.sizes import sized
 from tests.support.waiting import until
 
 VALUE = b"v" * 200_000

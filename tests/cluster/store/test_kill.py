@@ -10,9 +10,9 @@ import trio
 
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.memory_store import MemoryStore
-from tests.cluster.store.driver import load
-from tests.kv.subject import FakeClock, FakeEntropy
-from tests.sizes import sized
+from tests.support.cluster.driver import load
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.sizes import sized
 
 ROUNDS = sized(5, long=10)
 

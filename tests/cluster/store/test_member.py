@@ -32,10 +32,10 @@ from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.host import identity, state_swap
 from aspenfs.kv import commands
 from aspenfs.kv.types import put
-from tests.cluster.store.compared import PLENTY
-from tests.cluster.store.driver import open_store, running
-from tests.cluster.transfer.transfer_wire import Wire
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.cluster.compared import PLENTY
+from tests.support.cluster.driver import open_store, running
+from tests.support.cluster.transfer_wire import Wire
+from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 MARKER = StateQuarantine(0, b"", b"", (1,))

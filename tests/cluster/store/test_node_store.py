@@ -18,7 +18,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import HISTORY_REVISIONS, TXN_OPS_MAX
-from tests.cluster.store.driver import SECONDS_MAX, hash_of, load, open_store, running
+from tests.support.cluster.driver import SECONDS_MAX, hash_of, load, open_store, running
 from tests.support.waiting import until
 
 

@@ -12,9 +12,9 @@ from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.outages import Outages
 from aspenfs.kv.types import put
 from aspenfs.limits import LEASE_OUTAGES_MAX, LEASE_RETURN_MS, LEASE_TIME_WRITE_MS
-from tests.cluster.store.store_cluster import store_cluster
-from tests.kv.entries import run, settle
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.cluster.store_cluster import store_cluster
+from tests.support.kv.entries import run, settle
+from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 USERS, MOUNTS = 1, 2

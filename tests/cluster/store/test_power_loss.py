@@ -18,8 +18,8 @@ import trio
 
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from tests.cluster.store.driver import hash_of, load, open_store
-from tests.sizes import sized
+from tests.support.cluster.driver import hash_of, load, open_store
+from tests.support.sizes import sized
 
 TRANSACTIONS = 80
 SEGMENT_BYTES = 8 << 10  # so that the log rolls over and is trimmed many times

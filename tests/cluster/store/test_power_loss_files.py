@@ -15,7 +15,7 @@ import trio
 from aspenfs.errors import StorageError
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.cluster.store.files_driver import Life, Stack
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 BURSTS = 120
 

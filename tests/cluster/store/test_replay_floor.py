@@ -9,8 +9,8 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects.rows import Manifest, registration
 from aspenfs.features.files.core import layout
 from aspenfs.kv.types import add, merge
-from tests.cluster.store.node_on_disk import Node, opened
-from tests.features.files.core.volumes import CALLER
+from tests.support.cluster.node_on_disk import Node, opened
+from tests.support.files.volumes import CALLER
 
 
 def test_a_node_killed_after_collecting_garbage_starts_again(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.host.disk import RealDisk
 from aspenfs.kv.types import put
 from aspenfs.sim.disk import SimDisk
-from tests.cluster.store.driver import SEGMENT_BYTES, fill, hash_of, load, open_store, running
+from tests.support.cluster.driver import SEGMENT_BYTES, fill, hash_of, load, open_store, running
 from tests.support.waiting import until
 
 ENTRIES = 8

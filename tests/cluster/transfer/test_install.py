@@ -10,8 +10,8 @@ from aspenfs.cluster.transfer.client import install, reset_log
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
-from tests.cluster.store.killed import killed_at
-from tests.cluster.transfer.transfer_wire import filled, record
+from tests.support.cluster.killed import killed_at
+from tests.support.cluster.transfer_wire import filled, record
 
 CLUSTER = b"cluster-id-of-16"
 OLD, TRANSFERRED = 20, 100

@@ -17,8 +17,8 @@ from aspenfs.cluster.transfer.blocks import digest_of, next_block
 from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.errors import Diverged, ProtocolError
 from aspenfs.kv.apply import state_hash
-from tests.cluster.transfer.transfer_wire import filled, items, record
-from tests.kv.subject import FakeEntropy
+from tests.support.cluster.transfer_wire import filled, items, record
+from tests.support.kv.subject import FakeEntropy
 
 
 class Setup:

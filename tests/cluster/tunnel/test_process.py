@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.mount.mounting import ROOT
-from tests.mount.networks import namespaces_work
-from tests.sizes import cases
+from tests.support.mount.mounting import ROOT
+from tests.support.mount.networks import namespaces_work
+from tests.support.sizes import cases
 
 pytestmark = pytest.mark.skipif(not namespaces_work(), reason="Iroh runs only in a network namespace")
 

@@ -22,7 +22,7 @@ from aspenfs.cluster.wal.log import Wal
 from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.host.disk import RealDisk, RealFile
 from aspenfs.kv.types import put
-from tests.cluster.store.driver import open_store, running
+from tests.support.cluster.driver import open_store, running
 from tests.support.waiting import until
 
 CLUSTER = b"c" * 16

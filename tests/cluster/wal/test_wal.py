@@ -15,7 +15,7 @@ from aspenfs.errors import Closed, StorageError, TxnTooLarge
 from aspenfs.host.disk import RealDisk
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from aspenfs.sim.disk import SimDisk
-from tests.cluster.wal.wal_driver import CLUSTER, SEGMENT_BYTES, open_wal
+from tests.support.cluster.wal_driver import CLUSTER, SEGMENT_BYTES, open_wal
 from tools.inspect_wal import main as inspect
 
 

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from tests.cluster.wal.wal_driver import Driver
-from tests.sizes import sized
+from tests.support.cluster.wal_driver import Driver
+from tests.support.sizes import sized
 
 ACTIONS = 60
 

@@ -11,7 +11,7 @@ from aspenfs.cluster.wal.format import FIRST_FRAME, FRAME_HEADER_BYTES, segment_
 from aspenfs.cluster.wal.log import Wal, WalFrameKind, verify
 from aspenfs.errors import Corrupt, NoSpace, StorageError, SyncFailed
 from aspenfs.sim.disk import SimDisk
-from tests.cluster.wal.wal_driver import CLUSTER, Driver, open_wal
+from tests.support.cluster.wal_driver import CLUSTER, Driver, open_wal
 
 SMALL = 4096
 

@@ -18,7 +18,7 @@ from aspenfs.cluster.wal.log import Wal, WalFrameKind, verify
 from aspenfs.cluster.wal.tail import PAGE_BYTES
 from aspenfs.errors import Corrupt
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from tests.cluster.wal.wal_driver import CLUSTER, open_wal
+from tests.support.cluster.wal_driver import CLUSTER, open_wal
 
 SECTOR = 512
 

@@ -15,8 +15,8 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.control.command import Call
 from aspenfs.daemon.check.node import OnlineCheck
 from aspenfs.kv.types import add, delete, merge
-from tests.cluster.store.node_on_disk import Node
-from tests.features.files.core.volumes import CALLER
+from tests.support.cluster.node_on_disk import Node
+from tests.support.files.volumes import CALLER
 
 
 class Asked(ChunkStore):

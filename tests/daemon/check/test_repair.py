@@ -26,13 +26,13 @@ from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from tests.backup.backed_up import applied, read_file, write_file
-from tests.backup.survivor import a_survivor
-from tests.cluster.state.old_state import compact, unseal
-from tests.cluster.store.node_on_disk import Node
-from tests.daemon.offline_check import check, damage_pages
-from tests.kv.subject import FakeClock
-from tests.sizes import sized
+from tests.support.backup.backed_up import applied, read_file, write_file
+from tests.support.backup.survivor import a_survivor
+from tests.support.cluster.node_on_disk import Node
+from tests.support.cluster.old_state import compact, unseal
+from tests.support.daemon.offline_check import check, damage_pages
+from tests.support.kv.subject import FakeClock
+from tests.support.sizes import sized
 
 REPAIRS = int(os.environ.get("ASPEN_REPAIRS", sized(4, long=12)))
 SEGMENT_BYTES = 1 << 16

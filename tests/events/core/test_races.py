@@ -14,7 +14,7 @@ from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.service import name_index
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.kv.types import put
-from tests.events.core.event_world import World, in_world
+from tests.support.events.event_world import World, in_world
 
 
 async def trimmed(world: World) -> StreamPosition:

@@ -7,7 +7,7 @@ from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.kv.types import put
 from aspenfs.limits import TXN_OPS_MAX
-from tests.events.core.event_world import World, in_world
+from tests.support.events.event_world import World, in_world
 
 
 @in_world

@@ -25,8 +25,8 @@ from aspenfs.kv.apply import state_hash
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import delete, delete_range, exists, put
-from tests.events.core.event_world import ALL, World, in_world
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.events.event_world import ALL, World, in_world
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 
 @in_world

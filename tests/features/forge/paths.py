@@ -8,8 +8,8 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.tree import ForgeTree
 from aspenfs.fuse.extra_requests import RawCaller
 from aspenfs.vfs.tree import OpenFile, SetAttr, Usage
-from tests.features.forge.teams import Team
-from tests.vfs.mounts import TestMount
+from tests.support.forge.teams import Team
+from tests.support.vfs.mounts import TestMount
 
 
 def user(uid: int) -> RawCaller:

@@ -16,8 +16,8 @@ from aspenfs.features.forge.web.smart.router import routes
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.site import Site
 from aspenfs.web.connection import HttpPeer
-from tests.features.forge.teams import Team
-from tests.features.secrets.core.cores import Secrets
+from tests.support.forge.teams import Team
+from tests.support.secrets.cores import Secrets
 
 
 class Served:

@@ -11,8 +11,8 @@ from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.git_process import run_with_rlimits
 from aspenfs.features.forge.service.repository_cache import run_git
 from aspenfs.features.forge.service.scratch import ScratchRepository
-from tests.features.forge.hosted import Hosted, in_trio
-from tests.features.forge.packs import commit_of, pack_of
+from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.packs import commit_of, pack_of
 
 FULL = "echo 'fatal: No space left on device' >&2; exit 128"
 

@@ -9,10 +9,10 @@ from aspenfs import errors
 from aspenfs.features.forge.core.objects.pack_format import name_of
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags
 from aspenfs.features.forge.service.pack_verification import index_small_pack
-from tests.features.forge.forges import Bytes
-from tests.features.forge.packs import commit_of, pack_of
 from tests.features.forge.paths import Paths
-from tests.features.forge.teams import MAIN, Team, in_team
+from tests.support.forge.forges import Bytes
+from tests.support.forge.packs import commit_of, pack_of
+from tests.support.forge.teams import MAIN, Team, in_team
 
 OBJECTS = commit_of(b"x")
 PACK = pack_of(*OBJECTS)

@@ -14,18 +14,18 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.authentication import identify_key
 from aspenfs.features.secrets.core.identity.index import IdentityIndex
 from aspenfs.kv.memory_store import MemoryStore
-from tests.backup.backed_up import backup_of, restored, taken
-from tests.cluster.store.node_on_disk import opened
-from tests.features.forge.accounts import PEOPLE, Office
-from tests.features.forge.forges import ChunksHere
-from tests.features.forge.hosted import in_trio
-from tests.features.forge.teams import ADMIN, ANN, BOB, Team
 from tests.features.forge.tracker_samples import ANCHOR, ISSUE, TOPIC, begin
-from tests.features.secrets.core.identity.people import (
+from tests.support.backup.backed_up import backup_of, restored, taken
+from tests.support.cluster.node_on_disk import opened
+from tests.support.forge.accounts import PEOPLE, Office
+from tests.support.forge.forges import ChunksHere
+from tests.support.forge.hosted import in_trio
+from tests.support.forge.teams import ADMIN, ANN, BOB, Team
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.secrets.people import (
     believing,  # noqa: F401 – a fixture
     new_key,
 )
-from tests.kv.subject import FakeClock, FakeEntropy
 
 
 def team_on(store, chunks):

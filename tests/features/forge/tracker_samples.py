@@ -2,7 +2,7 @@
 
 from aspenfs.features.forge.core.tracker.importer import Importer, SourceItem
 from aspenfs.features.forge.core.tracker.items import LineAnchor
-from tests.features.forge.teams import ADMIN
+from tests.support.forge.teams import ADMIN
 
 ISSUE = SourceItem(5, "Title", "Body", "gitea:reader", 10, 20, ["a", "b"], [])
 TOPIC = "refs/heads/topic"

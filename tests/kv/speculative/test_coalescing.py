@@ -19,7 +19,7 @@ from aspenfs.kv.types import (
     patch,
     put,
 )
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 KEYS = st.sampled_from([b"f/a", b"f/b"])
 OFFSETS = st.sampled_from([0, 4, 8, 16])

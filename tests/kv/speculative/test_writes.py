@@ -13,7 +13,7 @@ from aspenfs.kv.apply import state_hash
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.speculative.writes import PROVISIONAL, EpochEnd
 from aspenfs.kv.types import Compare, TxnResult, absent, add, append, cut, delete, exists, merge, put
-from tests.coherence.hosts import Entry, Hosts, HostStore, run, together
+from tests.support.coherence.hosts import Entry, Hosts, HostStore, run, together
 
 KEY, OTHER, COUNT = b"f/test", b"f/test2", b"f/b" + bytes(32)
 ORIGIN = object()

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from tests.mount import forking
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import Network, usable_network
+from tests.support.mount import forking
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import Network, usable_network
 
 NODES = 3
 PLACES = 5

@@ -9,10 +9,10 @@ import shutil
 
 import pytest
 
-from tests.mount import forking
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import ROOT, Mount
-from tests.sizes import long_only
+from tests.support.mount import forking
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import ROOT, Mount
+from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.mount.cluster.state_transfer import WHOLE_STATE, outrun_log
-from tests.mount.clusters import Cluster, Node
-from tests.sizes import sized
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.state_transfer import WHOLE_STATE, outrun_log
+from tests.support.sizes import sized
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True

@@ -3,8 +3,8 @@
 import random
 from itertools import chain, takewhile
 
-from tests.mount.chaos import Chaos
-from tests.sizes import sized
+from tests.support.faults.chaos import Chaos
+from tests.support.sizes import sized
 
 SEED = 1
 USABLE_S = 60.0  # other tests share the processors; `tools/stress chaos` demands the promised 10 s

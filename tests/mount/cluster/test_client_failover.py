@@ -18,14 +18,14 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.exports.core.protocol import SESSION_S
 from aspenfs.features.exports.service import credentials_file
-from tests.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
-from tests.mount.cluster.evaluating import Caller
-from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.life import losses, residents
-from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
-from tests.mount.mounting import sleeps_in
-from tests.mount.networks import usable_network
-from tests.sizes import cases, long_only, sized
+from tests.support.mount import losses, residents
+from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.evaluating import Caller
+from tests.support.mount.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
+from tests.support.mount.mounting import sleeps_in
+from tests.support.mount.networks import usable_network
+from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True

@@ -7,10 +7,10 @@ from contextlib import closing
 
 import pytest
 
-from tests.mount import releases
-from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.mount.clusters import Cluster
-from tests.mount.networks import usable_network
+from tests.support.mount import releases
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import usable_network
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.mount.cluster.cases_coherence import *  # noqa: F403 – pytest collects them here
+from tests.support.mount.cases_coherence import *  # noqa: F403 – pytest collects them here
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount

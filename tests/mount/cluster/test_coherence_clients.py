@@ -22,13 +22,13 @@ import pytest
 
 from aspenfs.features.exports.core.protocol import ENTRIES_MAX, NAMES_MAX
 from aspenfs.features.exports.service.client_cache import INODES_MAX
-from tests.mount.cluster import cases_coherence, cases_locks, cases_paths
-from tests.mount.cluster.container import MOUNTED, Container
-from tests.mount.clusters import Cluster, Node
-from tests.mount.differential import Differential
-from tests.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
-from tests.mount.posix.calls import Directory
-from tests.sizes import sized
+from tests.support.mount import cases_coherence, cases_locks, cases_paths
+from tests.support.mount.calls import Directory
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.container import MOUNTED, Container
+from tests.support.mount.differential import Differential
+from tests.support.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
+from tests.support.sizes import sized
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True

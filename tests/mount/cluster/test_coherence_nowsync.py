@@ -3,7 +3,7 @@
 The slow ones run with `ASPEN_TEST_MODE=nowsync pytest tests/mount/cluster/test_coherence.py`.
 """
 
-from tests.mount.cluster.cases_coherence import (  # noqa: F401 – pytest collects them here
+from tests.support.mount.cases_coherence import (  # noqa: F401 – pytest collects them here
     test_a_directory_removed_elsewhere_is_still_there_for_who_is_in_it,
     test_a_file_that_grows_at_one_mount_is_seen_whole_at_another,
     test_a_mapping_shows_what_was_written_elsewhere_soon,

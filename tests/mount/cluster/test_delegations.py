@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.chaos_faults import SmallDisk
-from tests.mount.chaos_series import Series
-from tests.mount.cluster.delegations import held_directory
-from tests.mount.clusters import COMMAND_S, Cluster, Node
-from tests.mount.mounting import ROOT
-from tests.sizes import cases, long_only
+from tests.support.faults.chaos_faults import SmallDisk
+from tests.support.faults.chaos_series import Series
+from tests.support.mount.clusters import COMMAND_S, Cluster, Node
+from tests.support.mount.delegations import held_directory
+from tests.support.mount.mounting import ROOT
+from tests.support.sizes import cases, long_only
 
 NOWSYNC, WSYNC = 2, 3  # nodes
 GIT = "git -c user.name=t -c user.email=t@example.org"
 # Extends a series until its input ends or a call fails.
 BUILDER = """
 import pathlib, select, sys
-from tests.mount.chaos_series import Series
+from tests.support.faults.chaos_series import Series
 series, failure = Series(pathlib.Path(sys.argv[1]), sys.argv[2] == "True"), 0
 journal = series.begin()
 try:

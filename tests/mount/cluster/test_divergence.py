@@ -8,9 +8,9 @@ import pytest
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.kv import records
 from aspenfs.kv.types import Record
-from tests.mount.cluster.container import MOUNTED, Container
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import BIN
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.container import MOUNTED, Container
+from tests.support.mount.mounting import BIN
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

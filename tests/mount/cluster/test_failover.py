@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from tests.mount.clusters import Cluster, Ended, Node
-from tests.sizes import sized
+from tests.support.mount.clusters import Cluster, Ended, Node
+from tests.support.sizes import sized
 
 SMALL_LOG = True
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.forge.gits import PLAIN, commit, git, make, refused
-from tests.mount.clusters import Cluster, Node
-from tests.sizes import sized
+from tests.support.forge.gits import PLAIN, commit, git, make, refused
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.sizes import sized
 
 SMALL_LOG = True
 _numbers = itertools.count(1)

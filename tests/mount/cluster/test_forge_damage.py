@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from tests.features.forge.gits import commit, git, make
-from tests.mount.clusters import Cluster
+from tests.support.forge.gits import commit, git, make
+from tests.support.mount.clusters import Cluster
 
 
 def test_a_damaged_chunk_of_a_pack_is_read_from_another_host(own_cluster: Cluster, tmp_path: Path) -> None:

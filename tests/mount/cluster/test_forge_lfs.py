@@ -6,13 +6,13 @@ from hashlib import sha256
 
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.limits import MIB
-from tests.chunks.bucket.proxy import Proxy
-from tests.chunks.bucket.servers import Rclone
-from tests.mount.clusters import Cluster
-from tests.mount.networks import ProxyNetwork
-from tests.mount.smart_http import Server
-from tests.mount.storing import wait_moved
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.smart_http import Server
+from tests.support.mount.storing import wait_moved
+from tests.support.object_store.proxy import Proxy
+from tests.support.object_store.servers import Rclone
+from tests.support.sizes import long_only
 
 SMALL_LOG = True
 

@@ -9,9 +9,9 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.features.forge.gits import PLAIN
-from tests.mount.clusters import Cluster, Node
-from tests.sizes import sized
+from tests.support.forge.gits import PLAIN
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.sizes import sized
 
 SMALL_LOG = True
 STEP = sized(4, long=6)  # changes after each event: more than the one that each host had under way

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.browser import chromium
-from tests.features.forge.gits import PLAIN
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import ProxyNetwork, free_port
-from tests.web.self_signed import make
+from tests.support.forge.gits import PLAIN
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import ProxyNetwork, free_port
+from tests.support.web.browser import chromium
+from tests.support.web.self_signed import make
 
 PAGE = Path(__file__).parents[3] / "docs/forge/README.md"
 STEP = re.compile(r"^(\w+)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", re.MULTILINE)

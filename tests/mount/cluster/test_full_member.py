@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.clusters import Cluster, Node
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.mount
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import free_port, usable_network
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import free_port, usable_network
 from tests.support.waiting import wait_for
 
 PAGE = Path(__file__).parents[3] / "docs/events/hooks.md"

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import thread_states
-from tests.mount.networks import HostNetwork, namespaces_work
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import thread_states
+from tests.support.mount.networks import HostNetwork, namespaces_work
+from tests.support.sizes import long_only
 
 pytestmark = [
     pytest.mark.mount,

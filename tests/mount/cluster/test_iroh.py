@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount import releases
-from tests.mount.clients import ClientHost, make_export, open_secrets
-from tests.mount.clusters import WAIT_S, Cluster, Node
-from tests.mount.mounting import ROOT, alive
-from tests.mount.networks import HostNetwork, namespaces_work
-from tests.sizes import long_only
+from tests.support.mount import releases
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster, Node
+from tests.support.mount.mounting import ROOT, alive
+from tests.support.mount.networks import HostNetwork, namespaces_work
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import BIN, alive
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import BIN, alive
 
 SMALL_LOG = True
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.mount.cluster.cases_locks import *  # noqa: F403 – pytest collects them here
+from tests.support.mount.cases_locks import *  # noqa: F403 – pytest collects them here
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
 SMALL_LOG = True

@@ -11,8 +11,8 @@ import pytest
 from aspenfs.cluster.peers import credentials
 from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
-from tests.mount.clusters import NAME, Cluster, Node
-from tests.sizes import cases, long_only
+from tests.support.mount.clusters import NAME, Cluster, Node
+from tests.support.sizes import cases, long_only
 
 SMALL_LOG = True
 

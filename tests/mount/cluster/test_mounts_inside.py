@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.cluster.container import MOUNTED, Container
-from tests.mount.cluster.refusals import refusal
-from tests.mount.cluster.scripts import KEPT_S, at_once
-from tests.mount.cluster.state_transfer import WHOLE_STATE, outrun_log
-from tests.mount.clusters import Cluster
-from tests.mount.networks import usable_network
 from tests.mount.older.sitecustomize import RELEASE
-from tests.sizes import cases, long_only
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.container import MOUNTED, Container
+from tests.support.mount.networks import usable_network
+from tests.support.mount.refusals import refusal
+from tests.support.mount.scripts import KEPT_S, at_once
+from tests.support.mount.state_transfer import WHOLE_STATE, outrun_log
+from tests.support.sizes import cases, long_only
 
 SMALL_LOG = True
 

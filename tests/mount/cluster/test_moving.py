@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import PORT, Network
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import PORT, Network
+from tests.support.sizes import long_only
 
 SMALL_LOG = True
 

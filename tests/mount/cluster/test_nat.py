@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.mount.clusters import Cluster
-from tests.mount.networks import NatNetwork
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import NatNetwork
+from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.mount
 

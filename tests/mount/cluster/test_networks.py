@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.mount.networks import HostNetwork, Network, ProxyNetwork
+from tests.support.mount.networks import HostNetwork, Network, ProxyNetwork
 
 pytestmark = pytest.mark.mount
 

@@ -8,9 +8,9 @@ from collections import Counter
 
 import pytest
 
-from tests.mount.cluster.scripts import at_once, holding, python
-from tests.mount.clusters import Cluster, Node
-from tests.sizes import sized
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.scripts import at_once, holding, python
+from tests.support.sizes import sized
 
 SMALL_LOG = True
 

@@ -3,11 +3,11 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from aspenfs.limits import MIB
-from tests.chunks.bucket.servers import Rclone, SeaweedFS
-from tests.mount.clusters import Cluster
-from tests.mount.networks import ProxyNetwork
-from tests.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
-from tests.sizes import long_only, sized
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
+from tests.support.object_store.servers import Rclone, SeaweedFS
+from tests.support.sizes import long_only, sized
 
 SMALL_LOG = True
 URL = "s3://chunks/demo"

@@ -6,10 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.mount import releases
-from tests.mount.clusters import Cluster
-from tests.mount.copying import copy_file_range
-from tests.mount.posix.calls import (
+from tests.support.mount import releases
+from tests.support.mount.calls import (
     KEEP_SIZE,
     PUNCH_HOLE,
     WHITEOUT,
@@ -18,6 +16,8 @@ from tests.mount.posix.calls import (
     name_file,
     renameat2,
 )
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.copying import copy_file_range
 
 pytestmark = pytest.mark.mount
 DATA = os.urandom(1 << 20) * 3

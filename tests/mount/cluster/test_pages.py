@@ -3,9 +3,9 @@
 import json
 from pathlib import Path
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import free_port
-from tests.web.self_signed import make
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import free_port
+from tests.support.web.self_signed import make
 
 SMALL_LOG = True
 

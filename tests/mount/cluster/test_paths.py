@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.mount.cluster.cases_paths import *  # noqa: F403 – pytest collects them here
+from tests.support.mount.cases_paths import *  # noqa: F403 – pytest collects them here
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True

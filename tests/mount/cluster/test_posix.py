@@ -8,10 +8,10 @@ from typing import Final
 
 import pytest
 
-from tests.mount.clusters import Cluster
-from tests.mount.differential import Differential
-from tests.mount.mounting import ROOT
-from tests.sizes import long_only, sized
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.differential import Differential
+from tests.support.mount.mounting import ROOT
+from tests.support.sizes import long_only, sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True

@@ -7,11 +7,11 @@ from typing import Final
 
 import pytest
 
-from tests.mount.clients import ClientHost, add_client, make_export
-from tests.mount.cluster.scripts import GRACE_S, KEPT_S, holding
-from tests.mount.fleets import Fleet, catch_up, exporting_cluster
-from tests.mount.mounting import ROOT
-from tests.sizes import sized
+from tests.support.mount.clients import ClientHost, add_client, make_export
+from tests.support.mount.fleets import Fleet, catch_up, exporting_cluster
+from tests.support.mount.mounting import ROOT
+from tests.support.mount.scripts import GRACE_S, KEPT_S, holding
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.mount.cluster.scripts import at_once, python
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import Network
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import Network
+from tests.support.mount.scripts import at_once, python
 
 SMALL_LOG = True
 

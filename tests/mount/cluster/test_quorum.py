@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from tests.mount.cluster.refusals import refusal
-from tests.mount.clusters import Cluster
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.refusals import refusal
 
 SMALL_LOG = True
 

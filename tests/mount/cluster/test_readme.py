@@ -21,9 +21,9 @@ from typing import NamedTuple
 import pytest
 
 from aspenfs.host.paths import runtime_path
-from tests.features.forge.gits import PLAIN
-from tests.mount.mounting import BIN, ROOT, alive, kill_with_keeper
-from tests.mount.networks import PORT, HostNetwork, Network, usable_network
+from tests.support.forge.gits import PLAIN
+from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
+from tests.support.mount.networks import PORT, HostNetwork, Network, usable_network
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 
-from tests.mount.clusters import Cluster
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster
+from tests.support.sizes import long_only
 
 SMALL_LOG = True
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.clusters import Cluster
-from tests.mount.mounting import Mount
-from tests.mount.places import ext4_directory
-from tests.sizes import long_only, sized
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import Mount
+from tests.support.mount.places import ext4_directory
+from tests.support.sizes import long_only, sized
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True

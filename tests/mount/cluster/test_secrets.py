@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from tests.mount.clusters import Cluster, Node
+from tests.support.mount.clusters import Cluster, Node
 
 SMALL_LOG = True
 

@@ -1,6 +1,6 @@
 """A node that has used secrets/ alone gets its first peer."""
 
-from tests.mount.clusters import Cluster
+from tests.support.mount.clusters import Cluster
 
 
 def test_kept_names_expire_although_a_directory_of_secrets_was_never_listed() -> None:

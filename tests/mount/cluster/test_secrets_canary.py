@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import find_keeper
-from tests.mount.needles import Needles
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import find_keeper
+from tests.support.mount.needles import Needles
 
 COUNT = 1_000
 PUBLIC = "canary-cage"  # a name, which is in clear: it shows that the search looks at the right places

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.cluster.sessions import ANOTHER, type_in
-from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import Network, usable_network
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.networks import Network, usable_network
+from tests.support.mount.sessions import ANOTHER, type_in
 from tests.support.waiting import wait_for
 
 PAGE = Path(__file__).parents[3] / "docs/secrets/README.md"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.clusters import Cluster, Node
-from tests.mount.storing import ask, aspen
-from tests.sizes import sized
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.storing import ask, aspen
+from tests.support.sizes import sized
 
 MODE = "mixed"
 SMALL_LOG = True

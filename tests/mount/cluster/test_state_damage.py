@@ -5,9 +5,9 @@ import os
 
 import pytest
 
-from tests.cluster.state.old_state import compact
-from tests.mount.clusters import Cluster, Node
-from tests.sizes import cases
+from tests.support.cluster.old_state import compact
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.sizes import cases
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount

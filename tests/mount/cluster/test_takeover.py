@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import read_pid
-from tests.sizes import long_only
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import read_pid
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True

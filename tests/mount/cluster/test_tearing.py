@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.tearing import Range, environment, tear, unsynced
-from tests.mount.torn.sitecustomize import HEAD, RECORD, SLOTS
+from tests.support.faults.tearing import Range, environment, tear, unsynced
+from tests.support.faults.torn.sitecustomize import HEAD, RECORD, SLOTS
 
 SYNCS = {
     "fdatasync": "os.fdatasync(log)",

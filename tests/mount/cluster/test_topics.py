@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from aspenfs.client.connection import ControlClient
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import ROOT
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import ROOT
 
 SMALL_LOG = True
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.mount.cluster.sessions import type_in
-from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import ROOT
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import ROOT
+from tests.support.mount.sessions import type_in
 
 SMALL_LOG = True
 

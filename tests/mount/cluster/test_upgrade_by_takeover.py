@@ -16,15 +16,15 @@ import pytest
 
 from aspenfs.host import installed
 from aspenfs.kv import levels
-from tests.features.forge.gits import commit, git, make
-from tests.mount import forking, releases
-from tests.mount.clients import ClientHost, add_client, make_export, open_secrets
-from tests.mount.clusters import WAIT_S, Cluster
-from tests.mount.holders import ask, hold_keys, hold_status, is_locked, start
-from tests.mount.mounting import ROOT, find_keeper, sleeps_in
-from tests.mount.networks import usable_network
-from tests.mount.posix.calls import error
-from tests.sizes import long_only
+from tests.support.forge.gits import commit, git, make
+from tests.support.mount import forking, releases
+from tests.support.mount.calls import error
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.holders import ask, hold_keys, hold_status, is_locked, start
+from tests.support.mount.mounting import ROOT, find_keeper, sleeps_in
+from tests.support.mount.networks import usable_network
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True

@@ -11,12 +11,12 @@ import pytest
 
 from aspenfs.host import installed
 from aspenfs.kv import levels
-from tests.mount import forking, releases
-from tests.mount.cluster.delegations import ACCEPTED, held_directory
-from tests.mount.cluster.state_transfer import WHOLE_STATE
-from tests.mount.clusters import Cluster, Node
-from tests.mount.releases import Release, upgrade
-from tests.sizes import cases, long_only
+from tests.support.mount import forking, releases
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.delegations import ACCEPTED, held_directory
+from tests.support.mount.releases import Release, upgrade
+from tests.support.mount.state_transfer import WHOLE_STATE
+from tests.support.sizes import cases, long_only
 
 pytestmark = pytest.mark.mount
 REFUSED = "install the release there that the members run"

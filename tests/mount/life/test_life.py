@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.mount import forking, releases
-from tests.sizes import long_only, sized
+from tests.support.mount import forking, releases
+from tests.support.sizes import long_only, sized
 from tools.stress_runs.life_episodes.run import EPISODES, NEED_CLIENTS, NEED_IROH, Life
 
 SEED = 4

@@ -10,10 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.copying import copy_file_range
-from tests.mount.mounting import Mount
-from tests.mount.places import Place
-from tests.mount.posix.calls import (
+from tests.support.mount.calls import (
     COARSE_CLOCK,
     OTHER,
     USER,
@@ -27,7 +24,10 @@ from tests.mount.posix.calls import (
     touch,
     utimensat,
 )
-from tests.mount.posix.on_client import NEW_OWNER
+from tests.support.mount.copying import copy_file_range
+from tests.support.mount.mounting import Mount
+from tests.support.mount.on_client import NEW_OWNER
+from tests.support.mount.places import Place
 from tests.support.waiting import wait_for
 
 SUID, SGID, STICKY = 0o4000, 0o2000, 0o1000

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from aspenfs.host import linux
-from tests.mount.copying import copy_file_range
-from tests.mount.places import Place
-from tests.mount.posix.calls import USER, as_user, error, in_child, no_limit_signal, touch
+from tests.support.mount.calls import USER, as_user, error, in_child, no_limit_signal, touch
+from tests.support.mount.copying import copy_file_range
+from tests.support.mount.places import Place
 
 RW_NEW = os.O_RDWR | os.O_CREAT
 KIB, MIB = 1 << 10, 1 << 20

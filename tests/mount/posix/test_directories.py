@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.places import Place
-from tests.mount.posix.calls import USER, Directory, as_user, error, in_child, mode_of, touch
-from tests.mount.posix.on_client import NEW_OWNER
-from tests.sizes import sized
+from tests.support.mount.calls import USER, Directory, as_user, error, in_child, mode_of, touch
+from tests.support.mount.on_client import NEW_OWNER
+from tests.support.mount.places import Place
+from tests.support.sizes import sized
 
 # --- mkdir ---
 

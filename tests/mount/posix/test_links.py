@@ -5,10 +5,10 @@ import socket
 import stat
 from pathlib import Path
 
-from tests.mount.mounting import Mount
-from tests.mount.places import Place
-from tests.mount.posix.calls import OTHER, USER, as_user, error, mode_of, tick, touch
-from tests.mount.posix.on_client import NEW_OWNER
+from tests.support.mount.calls import OTHER, USER, as_user, error, mode_of, tick, touch
+from tests.support.mount.mounting import Mount
+from tests.support.mount.on_client import NEW_OWNER
+from tests.support.mount.places import Place
 
 # --- unlink ---
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.mount.mounting import IS_UML, sleeps_in
-from tests.mount.posix.calls import error, in_child, touch
+from tests.support.mount.calls import error, in_child, touch
+from tests.support.mount.mounting import IS_UML, sleeps_in
 from tests.support.waiting import wait_for
 
 F_OFD_SETLK = 37

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.posix.calls import error, in_child, sync_file_range, touch
+from tests.support.mount.calls import error, in_child, sync_file_range, touch
 
 PAGE = 4096
 MIB = 1 << 20

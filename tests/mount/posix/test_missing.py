@@ -4,8 +4,8 @@ import array
 import fcntl
 import os
 
-from tests.mount.places import Place
-from tests.mount.posix.calls import error, syncfs, touch
+from tests.support.mount.calls import error, syncfs, touch
+from tests.support.mount.places import Place
 
 FS_IOC_GETFLAGS = 0x8008_6601
 FICLONE = 0x4004_9409

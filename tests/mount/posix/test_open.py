@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.posix.calls import OTHER, USER, as_user, error, in_child, mode_of, tick, touch
+from tests.support.mount.calls import OTHER, USER, as_user, error, in_child, mode_of, tick, touch
 
 
 def opened(path: Path | str | bytes, flags: int, mode: int = 0o666) -> str:

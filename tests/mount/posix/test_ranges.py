@@ -9,10 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.copying import copy_file_range
-from tests.mount.mounting import Mount
-from tests.mount.places import Place
-from tests.mount.posix.calls import (
+from tests.support.mount.calls import (
     COLLAPSE_RANGE,
     INSERT_RANGE,
     KEEP_SIZE,
@@ -28,7 +25,10 @@ from tests.mount.posix.calls import (
     tick,
     touch,
 )
-from tests.mount.posix.on_client import NEW_OWNER, ON_CLIENT
+from tests.support.mount.copying import copy_file_range
+from tests.support.mount.mounting import Mount
+from tests.support.mount.on_client import NEW_OWNER, ON_CLIENT
+from tests.support.mount.places import Place
 
 KIB, MIB = 1 << 10, 1 << 20
 PUNCH = PUNCH_HOLE | KEEP_SIZE

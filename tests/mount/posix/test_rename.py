@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.posix.calls import (
+from tests.support.mount.calls import (
     EXCHANGE,
     NOREPLACE,
     OTHER,
@@ -18,7 +18,7 @@ from tests.mount.posix.calls import (
     renameat2,
     touch,
 )
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 SAVES, ROUNDS = sized(200, long=600), sized(20, long=50)
 

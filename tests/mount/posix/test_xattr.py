@@ -4,9 +4,9 @@ import ctypes
 import os
 from pathlib import Path
 
-from tests.mount.places import Place
-from tests.mount.posix.calls import USER, as_user, error, libc, touch
-from tests.mount.posix.on_client import ON_CLIENT
+from tests.support.mount.calls import USER, as_user, error, libc, touch
+from tests.support.mount.on_client import ON_CLIENT
+from tests.support.mount.places import Place
 
 
 def test_set_get_list_remove(here: Path) -> None:

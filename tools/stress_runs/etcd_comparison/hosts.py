@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from hyperframe.frame import DataFrame, HeadersFrame, SettingsFrame
 
 from aspenfs.features.etcd.service.clients import HOST_CONNECTIONS_MAX
-from tests.features.secrets.core.auth.client_certificates import CA, DAY, Made
-from tests.mount.etcd_process import server_pid
-from tests.mount.networks import HostNetwork
+from tests.support.mount.etcd_process import server_pid
+from tests.support.mount.networks import HostNetwork
+from tests.support.secrets.client_certificates import CA, DAY, Made
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median, memory_mib

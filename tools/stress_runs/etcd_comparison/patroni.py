@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from tests.mount.mounting import alive
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import alive
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import new_cluster, scratch

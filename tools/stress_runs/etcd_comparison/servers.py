@@ -9,8 +9,8 @@ from base64 import b64encode
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import new_mount, scratch

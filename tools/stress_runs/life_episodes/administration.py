@@ -3,7 +3,7 @@
 import random
 import shutil
 
-from tests.mount.mounting import Mount
+from tests.support.mount.mounting import Mount
 from tools.stress_runs.life_episodes.files import load
 from tools.stress_runs.life_episodes.world import ABSENT, PATIENCE_S, World
 

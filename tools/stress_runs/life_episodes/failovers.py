@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from tests.mount.clients import ClientHost
-from tests.mount.clusters import Node
-from tests.mount.life import losses, residents
-from tests.mount.life.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART, Event
+from tests.support.mount import losses, residents
+from tests.support.mount.clients import ClientHost
+from tests.support.mount.clusters import Node
+from tests.support.mount.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART, Event
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes import takeovers
 from tools.stress_runs.life_episodes.files import load

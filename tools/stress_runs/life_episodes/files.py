@@ -16,10 +16,10 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.mount.clusters import Node
-from tests.mount.load import Job, look
-from tests.mount.mounting import BIN, ROOT
-from tests.mount.torture import identified, replayed
+from tests.support.faults.load import Job, look
+from tests.support.faults.torture import identified, replayed
+from tests.support.mount.clusters import Node
+from tests.support.mount.mounting import BIN, ROOT
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.world import PATIENCE_S, WORKERS, World
 
@@ -47,7 +47,9 @@ def load(world: World, rng: random.Random, nodes: Sequence[Node]) -> Iterator[Pa
             file.write_bytes(pickle.dumps(job))
             Path(job.journal).touch()
             jobs.append(job)
-            processes.append(subprocess.Popen([sys.executable, "-m", "tests.mount.load", file], cwd=ROOT))
+            processes.append(
+                subprocess.Popen([sys.executable, "-m", "tests.support.faults.load", file], cwd=ROOT)
+            )
             stack.callback(processes[-1].kill)
         journal_bytes = rng.randint(5_000, 30_000)
 

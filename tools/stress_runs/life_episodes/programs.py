@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tests.mount.clusters import Node
-from tests.mount.mounting import ROOT
+from tests.support.mount.clusters import Node
+from tests.support.mount.mounting import ROOT
 from tools.stress_runs.life_episodes.world import (
     ABSENT,
     PATIENCE_S,

@@ -15,8 +15,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
-from tests.mount.clusters import MODES
-from tests.mount.releases import Release
+from tests.support.mount.clusters import MODES
+from tests.support.mount.releases import Release
 from tools.stress_runs.life_episodes import (
     administration,
     failovers,

@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tests.mount.clusters import Node
-from tests.mount.mounting import BIN
+from tests.support.mount.clusters import Node
+from tests.support.mount.mounting import BIN
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.administration import restart_all
 from tools.stress_runs.life_episodes.world import PATIENCE_S, TOPIC, Broken, World, connect, together, vault

@@ -5,8 +5,8 @@ import os
 import random
 from typing import Final
 
-from tests.mount.load import look
-from tests.mount.load_model import Seen
+from tests.support.faults.load import look
+from tests.support.faults.load_model import Seen
 from tools.stress_runs.life_episodes.world import World
 
 KEPT: Final = 3  # snapshots at a time

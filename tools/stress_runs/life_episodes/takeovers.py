@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from aspenfs.limits import SESSION_KEEPALIVE_MS, SESSION_TTL_MS
-from tests.mount.clusters import Node
-from tests.mount.life import residents
-from tests.mount.life.residents import APPEND, MEMORY, NAME, OWN, PUBLISH, SECRET, WRITE, Failure, Job
-from tests.mount.mounting import find_tunnels, read_pid
+from tests.support.mount import residents
+from tests.support.mount.clusters import Node
+from tests.support.mount.mounting import find_tunnels, read_pid
+from tests.support.mount.residents import APPEND, MEMORY, NAME, OWN, PUBLISH, SECRET, WRITE, Failure, Job
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes.files import load
 from tools.stress_runs.life_episodes.world import ABSENT, PATIENCE_S, World, connect, git, vault

@@ -24,15 +24,15 @@ from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from tests.mount.chaos_faults import SmallDisk
-from tests.mount.clients import ClientHost, add_client, make_export
-from tests.mount.clusters import Cluster, Node
-from tests.mount.load import look
-from tests.mount.load_model import Directory, File, Model, Seen
-from tests.mount.mounting import BIN, Mount
-from tests.mount.networks import IrohNetwork, usable_network
-from tests.mount.releases import Release
-from tests.mount.torture import Damaged, identified
+from tests.support.faults.chaos_faults import SmallDisk
+from tests.support.faults.load import look
+from tests.support.faults.load_model import Directory, File, Model, Seen
+from tests.support.faults.torture import Damaged, identified
+from tests.support.mount.clients import ClientHost, add_client, make_export
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.networks import IrohNetwork, usable_network
+from tests.support.mount.releases import Release
 from tests.support.waiting import wait_for
 
 DISK_BYTES: Final = 1 << 30  # the smallest disk on which docs/reliability.md promises that deleting frees

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from tests.features.secrets.issuer import GITHUB, SigningKey
+from tests.support.secrets.issuer import GITHUB, SigningKey
 
 REQUESTS: Final = Path(__file__).with_name("requests.txt")
 TRIES: Final = 100  # of a line with `until`, a tenth of a second apart

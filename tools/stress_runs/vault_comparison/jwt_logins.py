@@ -15,10 +15,10 @@ from itertools import cycle
 from pathlib import Path
 from typing import Final
 
-from tests.features.secrets.issuer import GITHUB, GITLAB, KUBERNETES, Issuer, SigningKey
-from tests.mount.clusters import Cluster
-from tests.mount.networks import ProxyNetwork, free_port
-from tests.web.self_signed import make
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.networks import ProxyNetwork, free_port
+from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES, Issuer, SigningKey
+from tests.support.web.self_signed import make
 from tools.stress_runs.vault_comparison.servers import Server
 
 PAGE: Final = Path(__file__).parents[3] / "docs/secrets/jwt.md"

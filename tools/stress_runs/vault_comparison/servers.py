@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.mount.mounting import Mount
-from tests.mount.networks import free_port
+from tests.support.mount.mounting import Mount
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.stress_runs.vault_comparison.answers import Reply
 

@@ -11,7 +11,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.peers import frames
 from aspenfs.features.exports.core import protocol
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 INODE, NAME, LOCK = (1, b"ticket"), b"name", (1, False, True, 0, 9, 7)
 CALLS = {

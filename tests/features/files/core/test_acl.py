@@ -6,8 +6,8 @@ from aspenfs import errors
 from aspenfs.features.files.core import acl
 from aspenfs.features.files.core.acl import GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, AclEntry
 from aspenfs.vfs.tree import SetAttr
-from tests.features.files.core.volumes import CALLER, Setup, run
-from tests.features.subject import User
+from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.trees.subject import User
 
 NONE = 0xFFFFFFFF
 NAMED = [

@@ -15,8 +15,8 @@ from aspenfs.features.files.core.layout import DIRENT, I64, ROOT, dirent_key, ex
 from aspenfs.kv.keys import version_key
 from aspenfs.kv.state import Scannable
 from aspenfs.kv.types import Record, add, delete, merge, patch, put
-from tests.features.files.core.volumes import MemoryChunks, Setup, run
-from tests.features.subject import Mounted
+from tests.support.files.volumes import MemoryChunks, Setup, run
+from tests.support.trees.subject import Mounted
 
 TOP, SUB, FILE = range(layout.FIRST_ID + 1, layout.FIRST_ID + 4)
 DATA = b"x" * 20_000

@@ -10,8 +10,8 @@ from aspenfs import errors, limits
 from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.features.files.core import layout
 from aspenfs.vfs.tree import SetAttr
-from tests.features.files.core.volumes import CALLER, Setup, run
-from tests.sizes import sized
+from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.sizes import sized
 
 KIB = 1024
 

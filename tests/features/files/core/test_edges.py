@@ -20,8 +20,8 @@ from aspenfs.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from aspenfs.vfs.tree import SetAttr
-from tests.features.files.core.volumes import CALLER, Setup, run, scattered
-from tests.features.subject import Mounted
+from tests.support.files.volumes import CALLER, Setup, run, scattered
+from tests.support.trees.subject import Mounted
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.kv.types import merge, patch
 from aspenfs.limits import LINKS_MAX
-from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.support.files.volumes import CALLER, Setup, run
 
 
 def test_an_inode_has_65000_names_and_no_more() -> None:

@@ -13,7 +13,7 @@ from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv.types import add, delete, merge, put
 from aspenfs.vfs.listings import Listings
 from aspenfs.vfs.tree import SetAttr
-from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.support.files.volumes import CALLER, Setup, run
 
 NOREPLACE, EXCHANGE = 1, 2
 

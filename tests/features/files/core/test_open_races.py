@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from tests.features.files.core.volumes import CALLER, Setup, run
-from tests.features.subject import Mounted
+from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.trees.subject import Mounted
 
 O_TRUNC = 0o1000
 

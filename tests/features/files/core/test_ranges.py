@@ -13,8 +13,8 @@ from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Attr, Usage
-from tests.features.files.core.volumes import CALLER, Setup, run
-from tests.sizes import sized
+from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.sizes import sized
 
 KIB, MIB = 1024, 1 << 20
 PUNCH, ZERO = FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE

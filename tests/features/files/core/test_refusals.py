@@ -20,9 +20,9 @@ from aspenfs.limits import (
     XATTR_VALUE_BYTES_MAX,
 )
 from aspenfs.vfs.tree import FALLOC_ZERO_RANGE, OpenFile, SetAttr
-from tests.coherence.locks import lock
-from tests.features.files.core.volumes import Setup, run
-from tests.features.subject import ROOT, Mounted, User
+from tests.support.coherence.locks import lock
+from tests.support.files.volumes import Setup, run
+from tests.support.trees.subject import ROOT, Mounted, User
 
 GONE = 9999  # an inode that another node has deleted
 

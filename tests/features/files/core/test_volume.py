@@ -3,7 +3,7 @@
 from aspenfs.features.files.core.layout import I64, session_key
 from aspenfs.kv.types import put
 from aspenfs.limits import INODE_BLOCK
-from tests.features.files.core.volumes import Setup, run
+from tests.support.files.volumes import Setup, run
 
 
 def test_ids_that_were_reserved_in_a_bad_state_are_not_used() -> None:

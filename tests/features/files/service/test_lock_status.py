@@ -1,8 +1,8 @@
 """The rows of cluster/locks."""
 
 from aspenfs.features.files.service.lock_status import lock_status_rows
-from tests.coherence.hosts import Hosts, run
-from tests.coherence.locks import lock
+from tests.support.coherence.hosts import Hosts, run
+from tests.support.coherence.locks import lock
 
 
 def test_a_range_shows_its_first_and_its_last_byte() -> None:

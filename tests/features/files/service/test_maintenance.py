@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.files.service import maintenance
 from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import AFTER_FAILURE_S
-from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.support.files.volumes import CALLER, Setup, run
 
 
 def resources(setup: Setup, *, has_network: bool = False) -> Resources:

@@ -8,8 +8,8 @@ import trio
 
 from aspenfs.control.command import Call
 from aspenfs.features.files.service.rpc import files_commands
-from tests.coherence.hosts import Hosts, run
-from tests.features.files.core.administration import admins
+from tests.support.coherence.hosts import Hosts, run
+from tests.support.files.administration import admins
 
 
 def test_a_slow_walk_sends_a_sign_of_life_each_second(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,8 +2,8 @@
 
 from aspenfs.limits import FILE_BYTES_MAX
 from aspenfs.vfs.tree import Tree
-from tests.features.conformance import Capabilities, WritableTree
-from tests.features.files.core.volumes import Setup
+from tests.support.files.volumes import Setup
+from tests.support.trees.conformance import Capabilities, WritableTree
 
 
 class TestFilesTree(WritableTree):

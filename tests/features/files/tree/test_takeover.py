@@ -6,8 +6,8 @@ import trio
 from aspenfs import errors
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
-from tests.features.files.core.volumes import Setup
-from tests.vfs.successors import Successors
+from tests.support.files.volumes import Setup
+from tests.support.vfs.successors import Successors
 
 
 def test_a_directory_that_was_open_in_a_crash_reports_the_loss_of_a_closed_file_once():

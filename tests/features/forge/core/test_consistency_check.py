@@ -5,8 +5,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.kv.types import put
-from tests.features.forge.hosted import in_trio
-from tests.features.forge.teams import Team
+from tests.support.forge.hosted import in_trio
+from tests.support.forge.teams import Team
 
 
 @in_trio

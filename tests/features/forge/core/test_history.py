@@ -14,11 +14,11 @@ from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.limits import MIB
-from tests.cluster.peers.nodes import in_trio
-from tests.features.forge.forges import Bytes, filled, forge, history
-from tests.features.forge.gits import git, make
-from tests.features.forge.packs import commit_of
-from tests.features.forge.teams import ADMIN, Team, in_team
+from tests.support.cluster.nodes import in_trio
+from tests.support.forge.forges import Bytes, filled, forge, history
+from tests.support.forge.gits import git, make
+from tests.support.forge.packs import commit_of
+from tests.support.forge.teams import ADMIN, Team, in_team
 
 
 def versions(directory: Path, size: int, count: int) -> dict[bytes, bytes]:

@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.policy import RepositorySettings, change_settings
 from aspenfs.features.forge.core.ports import ROOT_USER
-from tests.features.forge.teams import ADMIN, ANN, BOB, CI, CY, FOR_MAIN, MAIN, READER, Team, in_team
+from tests.support.forge.teams import ADMIN, ANN, BOB, CI, CY, FOR_MAIN, MAIN, READER, Team, in_team
 
 ROLES = 'readers = ["*"]\nwriters = ["ann"]\nadmins = ["admin"]\n'
 RULE = f'{ROLES}[[rules]]\nrefs = "refs/heads/main"\n'

@@ -20,9 +20,9 @@ from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.service.garbage_collection import is_collection_due
 from aspenfs.features.forge.service.maintenance import maintain_repositories
 from aspenfs.features.forge.service.repack import PACKS_MAX
-from tests.features.forge.forges import Bytes
-from tests.features.forge.hosted import Hosted, in_trio
-from tests.features.forge.packs import commit_of, loose_of, pack_of
+from tests.support.forge.forges import Bytes
+from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.packs import commit_of, loose_of, pack_of
 
 FIRST = commit_of(b"first")
 MAIN = commit_of(b"main", FIRST[0])

@@ -11,9 +11,9 @@ from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.service.last_commits import LastCommits
 from aspenfs.features.forge.service.page_git import PageGit
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
-from tests.features.forge.forges import filled, forge
-from tests.features.forge.gits import git, make
-from tests.features.forge.hosted import in_trio
+from tests.support.forge.forges import filled, forge
+from tests.support.forge.gits import git, make
+from tests.support.forge.hosted import in_trio
 
 
 def merged_history(work: Path) -> None:

@@ -17,8 +17,8 @@ from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.garbage_collection import DAY_NS, collect_lfs, remove_leftovers
 from aspenfs.kv import levels, snapshots
 from aspenfs.kv.types import delete
-from tests.features.forge.forges import Bytes
-from tests.features.forge.hosted import Hosted, in_trio
+from tests.support.forge.forges import Bytes
+from tests.support.forge.hosted import Hosted, in_trio
 
 CONTENT = bytes(range(53))
 

@@ -20,9 +20,9 @@ from aspenfs.features.forge.service.repository_cache import TIDY_S, RepositoryCa
 from aspenfs.features.forge.service.scratch import scratch_in
 from aspenfs.features.forge.service.spool import MEMORY_BYTES_MAX, FileSpool
 from aspenfs.kv.types import delete
-from tests.features.forge.gits import git, make
-from tests.features.forge.hosted import Hosted, in_trio
-from tests.features.forge.teams import ADMIN, ANN, Team, in_team
+from tests.support.forge.gits import git, make
+from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.teams import ADMIN, ANN, Team, in_team
 from tests.support.waiting import until
 
 

@@ -9,10 +9,10 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.merge import GitMerger
-from tests.features.forge.gits import git
-from tests.features.forge.hosted import in_trio
-from tests.features.forge.teams import BOB, FOR_MAIN, MAIN, Team
-from tests.kv.subject import FakeClock
+from tests.support.forge.gits import git
+from tests.support.forge.hosted import in_trio
+from tests.support.forge.teams import BOB, FOR_MAIN, MAIN, Team
+from tests.support.kv.subject import FakeClock
 
 
 def after(tmp_path: Path, work: Callable[[Team], Awaitable[None]], *arguments: str) -> list[str]:

@@ -12,8 +12,8 @@ from aspenfs.features.forge.core import remotes
 from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.git_process import capture_git
 from aspenfs.features.forge.service.mirrors import Mirror
-from tests.features.forge.gits import commit, git, make
-from tests.features.forge.hosted import Hosted, in_trio
+from tests.support.forge.gits import commit, git, make
+from tests.support.forge.hosted import Hosted, in_trio
 
 
 @pytest.fixture(autouse=True)

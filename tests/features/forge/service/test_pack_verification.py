@@ -14,10 +14,10 @@ from aspenfs.features.forge.service.pack_verification import (
     index_small_pack,
     links_of_pack,
 )
-from tests.features.forge.forges import Bytes
-from tests.features.forge.gits import commit, git, make, run
-from tests.features.forge.hosted import Hosted, in_trio
-from tests.features.forge.packs import commit_of, entry, number, pack_of, with_checksum
+from tests.support.forge.forges import Bytes
+from tests.support.forge.gits import commit, git, make, run
+from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.packs import commit_of, entry, number, pack_of, with_checksum
 
 BASE = GitObject(BLOB, bytes(1 << 16))
 GOOD = pack_of(*commit_of(b"good"))

@@ -19,12 +19,12 @@ from aspenfs.features.forge.service.pack_cache import FREE_BYTES_MIN, while_room
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.spool import FileSpool
 from aspenfs.limits import MIB
-from tests.cluster.peers.nodes import in_trio
-from tests.features.forge.forges import filled, forge
-from tests.features.forge.gits import commit, git, make
-from tests.features.forge.hosted import Hosted
-from tests.features.forge.packs import commit_of
-from tests.mount.mounting import alive
+from tests.support.cluster.nodes import in_trio
+from tests.support.forge.forges import filled, forge
+from tests.support.forge.gits import commit, git, make
+from tests.support.forge.hosted import Hosted
+from tests.support.forge.packs import commit_of
+from tests.support.mount.mounting import alive
 from tests.support.waiting import wait_for
 
 

@@ -12,7 +12,7 @@ from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.rpc import forge_commands
 from aspenfs.features.forge.service.tracker_rpc import tracker_commands
 from tests.features.forge.served import Served
-from tests.features.forge.teams import Team, in_team
+from tests.support.forge.teams import Team, in_team
 
 
 @in_team

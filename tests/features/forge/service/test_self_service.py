@@ -6,9 +6,9 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.secrets.core.auth import personal_tokens
-from tests.features.forge.accounts import Office
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.identity.people import Place, believing, new_key, rule, suspend_commits  # noqa: F401 – a fixture
+from tests.support.forge.accounts import Office
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.people import Place, believing, new_key, rule, suspend_commits  # noqa: F401 – a fixture
 
 
 @in_trio

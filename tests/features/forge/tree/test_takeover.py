@@ -12,9 +12,9 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.tree import ForgeTree
-from tests.features.forge.forges import Bytes
-from tests.features.forge.teams import ADMIN, ANN, BOB, MAIN, Team, in_team
-from tests.vfs.successors import CALLER, Successors
+from tests.support.forge.forges import Bytes
+from tests.support.forge.teams import ADMIN, ANN, BOB, MAIN, Team, in_team
+from tests.support.vfs.successors import CALLER, Successors
 
 LOCK, ISSUE = f"r.git/{MAIN}.lock", "r/issues/1-title"
 

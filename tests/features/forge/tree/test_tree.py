@@ -17,10 +17,10 @@ from aspenfs.features.forge.tree.browse.workspace import (
     REFUSALS_MAX,
     EditWorkspace,
 )
-from tests.features.forge.forges import Bytes
-from tests.features.forge.packs import commit_of, pack_of
 from tests.features.forge.paths import Paths, user
-from tests.features.forge.teams import ADMIN, ANN, MAIN, Team, in_team
+from tests.support.forge.forges import Bytes
+from tests.support.forge.packs import commit_of, pack_of
+from tests.support.forge.teams import ADMIN, ANN, MAIN, Team, in_team
 
 OWN, QUARANTINE, LOCK = "r.git/objects/tmp_obj_a", "r.git/objects/incoming-a", f"r.git/{MAIN}.lock"
 BODY, DRAFT = "r/issues/1-title/body.md", "r/issues/1-title/.draft"

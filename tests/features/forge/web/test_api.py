@@ -18,9 +18,9 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.web import api
 from aspenfs.host.local_user import MountView
 from aspenfs.web.connection import HttpPeer
-from tests.features.forge.accounts import Office
-from tests.features.forge.teams import ADMIN, MAIN, in_team
-from tests.features.secrets.core.identity.people import believing  # noqa: F401 – a fixture
+from tests.support.forge.accounts import Office
+from tests.support.forge.teams import ADMIN, MAIN, in_team
+from tests.support.secrets.people import believing  # noqa: F401 – a fixture
 
 # Each method with fields that ann may send, in this order.
 STEPS = {

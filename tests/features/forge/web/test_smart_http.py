@@ -23,10 +23,10 @@ from aspenfs.features.secrets.core.auth.token_rows import Token
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
-from tests.features.forge.packs import entry, pack_of
 from tests.features.forge.paths import Paths
 from tests.features.forge.served import Served
-from tests.features.forge.teams import ADMIN, MAIN, Team, in_team
+from tests.support.forge.packs import entry, pack_of
+from tests.support.forge.teams import ADMIN, MAIN, Team, in_team
 
 
 def raising(failure: Any) -> Any:

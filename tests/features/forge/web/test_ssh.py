@@ -29,11 +29,11 @@ from aspenfs.features.forge.web.ssh.commands import SshCommands
 from aspenfs.features.secrets.core.identity.index import IdentityIndex
 from aspenfs.features.secrets.core.identity.ssh_keys import read_key
 from aspenfs.features.secrets.core.ssh import keys
-from tests.features.forge.gits import commit, run
-from tests.features.forge.packs import pack_of
-from tests.features.forge.teams import ADMIN, MAIN, in_team
-from tests.features.secrets.core.cores import Secrets
-from tests.mount.releases import COMPAT, THIRD
+from tests.support.forge.gits import commit, run
+from tests.support.forge.packs import pack_of
+from tests.support.forge.teams import ADMIN, MAIN, in_team
+from tests.support.mount.releases import COMPAT, THIRD
+from tests.support.secrets.cores import Secrets
 
 SSH = """#!/bin/sh
 for SSH_ORIGINAL_COMMAND; do :; done

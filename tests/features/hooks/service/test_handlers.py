@@ -19,8 +19,8 @@ from aspenfs.features.hooks.core.declaration import Url
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, program, webhook
 from aspenfs.features.hooks.service.forward import ForwardLink, ForwardTicket, new_identity
-from tests.mount.hooking import receiving
-from tests.mount.mounting import alive
+from tests.support.events.hooking import receiving
+from tests.support.mount.mounting import alive
 from tests.support.waiting import wait_for
 
 

@@ -29,8 +29,8 @@ from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
 from aspenfs.vfs.tree import SetAttr
-from tests.features.member_store import Member
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.cluster.member_store import Member
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 TEXT = 'events = ["kv.*"]\ntopic.name = "t"\n'
 

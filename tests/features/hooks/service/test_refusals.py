@@ -16,8 +16,8 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from aspenfs import errors
 from aspenfs.features.hooks.core.declaration import Forward
 from aspenfs.features.hooks.service import forward, forward_receiver, handlers, host_file, program, webhook
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
 
 
 @in_trio

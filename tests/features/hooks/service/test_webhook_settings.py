@@ -14,9 +14,9 @@ from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import webhook
 from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.hooks.service.handlers import HookHandlers
-from tests.features.secrets.core.cores import Secrets
-from tests.mount.hooking import receiving
-from tests.outgoing.proxy import proxying
+from tests.support.events.hooking import receiving
+from tests.support.secrets.cores import Secrets
+from tests.support.web.proxy import proxying
 
 
 def deliver(directory: Path, fields: str, allow: str = "127.0.0.1", **values: str) -> DeliveryOutcome:

@@ -10,7 +10,7 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from aspenfs.cli.aspen import aspen
-from tests.control.controlled import Daemon
+from tests.support.control.controlled import Daemon
 
 
 class Shell:

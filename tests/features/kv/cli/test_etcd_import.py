@@ -11,8 +11,8 @@ import pytest
 from aspenfs.client.connection import ControlClient
 from aspenfs.features.kv.cli.etcd_import import command, source
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from tests.control.controlled import short_directory
 from tests.features.kv.cli.shell import Shell
+from tests.support.control.controlled import short_directory
 
 
 class Etcd(HTTPServer):

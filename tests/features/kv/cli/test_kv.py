@@ -21,8 +21,8 @@ from aspenfs.console.output import escape_bytes
 from aspenfs.control import protocol
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from aspenfs.text import from_json_bytes, json_bytes
-from tests.control.controlled import DEADLINE_SECONDS, Raw, short_directory
 from tests.features.kv.cli.shell import Shell
+from tests.support.control.controlled import DEADLINE_SECONDS, Raw, short_directory
 
 MISSING, USAGE, COMPARE_FAILED, UNREACHABLE = 1, 2, 3, 4
 

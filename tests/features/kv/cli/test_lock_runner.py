@@ -16,7 +16,7 @@ from aspenfs.console.output import Failure
 from aspenfs.features.kv.cli import lock
 from aspenfs.features.kv.cli.lock_runner import EXIT_LOST, LockRunner
 from aspenfs.host import descendants
-from tests.control.controlled import DEADLINE_SECONDS
+from tests.support.control.controlled import DEADLINE_SECONDS
 from tests.support.waiting import wait_for
 
 

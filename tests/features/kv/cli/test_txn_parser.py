@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from aspenfs.features.kv.cli.txn_parser import parse
-from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.control.controlled import Daemon, short_directory
+from tests.support.control.calling import REFUSED, USAGE, Aspen
+from tests.support.control.controlled import Daemon, short_directory
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ from aspenfs.control import protocol
 from aspenfs.control.server import ControlServer
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.host.system import SystemClock
-from tests.cluster.store.store_cluster import store_cluster
-from tests.control.controlled import CLIENT, short_directory
-from tests.control.ends import Client
-from tests.features.forge.hosted import in_trio
+from tests.support.cluster.store_cluster import store_cluster
+from tests.support.control.controlled import CLIENT, short_directory
+from tests.support.control.ends import Client
+from tests.support.forge.hosted import in_trio
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_PAGE_BYTES, TXN_OPS_MAX
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 PUT = {"op": "put", "key": b"a", "value": b""}
 

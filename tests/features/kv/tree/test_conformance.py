@@ -2,8 +2,8 @@
 
 from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.vfs.tree import Tree
-from tests.features.conformance import Capabilities, WritableTree
-from tests.features.subject import KVSetup
+from tests.support.trees.conformance import Capabilities, WritableTree
+from tests.support.trees.subject import KVSetup
 
 
 class TestKVTree(WritableTree):

@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import Record, delete, put
 from aspenfs.vfs.tree import Invalidation, SetAttr
-from tests.features.subject import KVSetup, run, whole
+from tests.support.trees.subject import KVSetup, run, whole
 
 
 async def known(kv: KVSetup, *paths: bytes) -> list[int]:

@@ -8,7 +8,7 @@ from aspenfs.features.kv.tree.key_space import SKIP_STEPS, components
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Record, put
-from tests.features.subject import CountingEntropy, KVSetup, Mounted, StepClock, run
+from tests.support.trees.subject import CountingEntropy, KVSetup, Mounted, StepClock, run
 
 
 class Counting(MemoryStore):

@@ -19,7 +19,7 @@ from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult, delete, put
 from aspenfs.limits import TXN_ATTEMPTS_MAX
 from aspenfs.vfs.tree import SetAttr
-from tests.features.subject import ROOT, CountingEntropy, KVSetup, Mounted, StepClock, whole
+from tests.support.trees.subject import ROOT, CountingEntropy, KVSetup, Mounted, StepClock, whole
 
 
 class Interposed(MemoryStore):

@@ -15,7 +15,7 @@ from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import WORDS_BYTES, Ledger
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import NumberedCaller, SetAttr
-from tests.features.subject import ROOT, CountingEntropy, Mounted, StepClock, whole
+from tests.support.trees.subject import ROOT, CountingEntropy, Mounted, StepClock, whole
 
 
 class Node:

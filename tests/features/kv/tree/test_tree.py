@@ -12,7 +12,7 @@ from aspenfs.features.kv.tree.rename import RENAME_KEYS_MAX
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.vfs.tree import SetAttr
-from tests.features.subject import KVSetup, User, run
+from tests.support.trees.subject import KVSetup, User, run
 
 
 def test_file_is_the_key_of_its_path() -> None:

@@ -8,7 +8,7 @@ import pytest
 from aspenfs.console.output import EXIT_INTERRUPTED
 from aspenfs.features.secrets.cli import audit
 from aspenfs.features.secrets.core.audit.chain import ChainLink
-from tests.cli.calling import REFUSED, Aspen
+from tests.support.control.calling import REFUSED, Aspen
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from tests.features.secrets.core.cores import Secrets
+from tests.support.secrets.cores import Secrets
 
 MOUNT = b"mount--1"
 

@@ -9,8 +9,8 @@ import trio
 from aspenfs.features.secrets.web.vault import VaultApi
 from aspenfs.host.system import SystemEntropy
 from aspenfs.web.connection import HttpPeer
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
 from tools.stress_runs.vault_comparison import answers, intended, openapi, recorded
 
 

@@ -8,8 +8,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.transit.batch import BatchTask
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import ROOT, Secrets
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import ROOT, Secrets
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.seal.state import KEYRING
 from aspenfs.features.secrets.core.storage import ENTRIES
 from aspenfs.kv.types import put
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.interruptions import MOUNT, after, restarted
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
 
 
 async def findings(secrets: Secrets) -> dict[str, str]:

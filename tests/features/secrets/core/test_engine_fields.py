@@ -13,10 +13,10 @@ from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperatio
 from aspenfs.features.secrets.core.schema import RouteTable
 from aspenfs.features.secrets.core.transit import keystore
 from aspenfs.features.secrets.core.transit import routes as transit
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.engines import ask
 from tests.features.secrets.core.pki.place import Place, certificate, csr
 from tests.features.secrets.core.transit.api import Api, b64
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.engines import ask
 
 UNREADABLE = {"no": "field takes this"}
 

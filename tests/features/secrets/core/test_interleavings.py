@@ -11,14 +11,14 @@ from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.storage import SealedStorage
 from aspenfs.features.secrets.core.transit import key_import
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.leases import subject
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import ask, bench
-from tests.features.secrets.core.faults import Contested
 from tests.features.secrets.core.pki.place import Place
 from tests.features.secrets.core.transit.api import Api, b64, slow, vault_backup
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.forge.hosted import in_trio
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import ask, bench
+from tests.support.secrets.faults import Contested
 
 REFUSALS = (errors.AccessDenied, errors.Conflict, errors.InvalidArgument, errors.NotFound)
 

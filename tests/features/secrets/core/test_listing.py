@@ -6,7 +6,7 @@ import pytest
 
 from aspenfs.features.secrets.core.listing import names_below
 from aspenfs.kv.types import Record, put
-from tests.features.secrets.core.engines import bench, run
+from tests.support.secrets.engines import bench, run
 
 
 def test_a_listing_reads_one_key_for_each_name_and_skips_what_is_no_text(

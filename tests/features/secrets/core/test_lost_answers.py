@@ -10,9 +10,9 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.seal.share_sets import SPARE, put_config
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.faults import (
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.faults import (
     FAULTS,
     NOBODY,
     FaultyStore,

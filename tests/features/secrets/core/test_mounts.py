@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.mounts import MOUNTS_MAX, EngineMount, MountTable
-from tests.features.secrets.core.engines import Bench, bench, run
+from tests.support.secrets.engines import Bench, bench, run
 
 
 def mounts(place: Bench, *fixed: EngineMount) -> MountTable:

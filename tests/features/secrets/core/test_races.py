@@ -13,15 +13,15 @@ from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
 from aspenfs.features.secrets.core.storage import SealedStorage
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth import leases, tokens
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import Bench, ask, bench, run
-from tests.features.secrets.core.faults import Contested
 from tests.features.secrets.core.kv.api import METADATA, VALUES
 from tests.features.secrets.core.sops.sealing import RECIPIENTS
 from tests.features.secrets.core.transit.api import b64, vault_backup
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.forge.hosted import in_trio
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import Bench, ask, bench, run
+from tests.support.secrets.faults import Contested
 
 
 class Late(SealedStorage):

@@ -8,8 +8,8 @@ from aspenfs import errors, limits
 from aspenfs.features.secrets.core.auth.policy_store import POLICY_BYTES_MAX
 from aspenfs.features.secrets.core.auth.token_rows import TOKEN_CHARACTERS
 from aspenfs.features.secrets.core.storage import PATH_BYTES_MAX
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 ROLE = "auth/approle/role/r"
 CA = {"common_name": "Root", "key_type": "ec"}

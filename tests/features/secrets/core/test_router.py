@@ -7,8 +7,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.router import CallerCredentials
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 
 def test_nothing_but_the_state_of_the_seal_is_answered_while_sealed() -> None:

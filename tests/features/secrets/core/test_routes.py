@@ -15,8 +15,8 @@ from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.routes import ROUTES
 from aspenfs.features.secrets.core.schema import ANY
 from aspenfs.features.secrets.core.system.status import NodeDescription
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 STRANGER = CallerCredentials(token="none")
 GUARDED = [route for route in ROUTES if not route.is_open and route not in routes.PREFLIGHT]

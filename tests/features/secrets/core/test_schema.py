@@ -5,7 +5,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.engines import run
 
 KEY = Fields(
     "type", backup=False, period=0, keys=[], kind=("a", "b"), cache=True, batch=Fields("input", x="")

@@ -10,8 +10,8 @@ from aspenfs.features.secrets.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.storage import ENTRIES, HEADER_BYTES, VALUE_BYTES_MAX, SealedStorage
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
-from tests.features.secrets.core.engines import bench, run
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.secrets.engines import bench, run
 
 
 def test_a_value_comes_back_and_is_in_the_store_only_sealed() -> None:

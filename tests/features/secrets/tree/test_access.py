@@ -8,9 +8,9 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.vfs.tree import SetAttr
-from tests.features.secrets.core.audit.memory_trail import Trail
 from tests.features.secrets.core.pki.place import csr
 from tests.features.secrets.tree.user import REPLACE, User, as_root
+from tests.support.secrets.memory_trail import Trail
 
 
 async def fill(root: User) -> None:

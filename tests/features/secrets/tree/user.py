@@ -17,8 +17,8 @@ from aspenfs.features.secrets.tree.transit import TransitView
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.vfs.tree import Attr, OpenFile, SetAttr, Usage
 from aspenfs.vfs.values.files import DraftFile
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 AREAS = {
     ("", "kv"): KvSecretsView,

@@ -20,8 +20,8 @@ from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.web import api
 from aspenfs.kv.types import put
 from aspenfs.web.server import HttpServer
-from tests.features.secrets.core.cores import Secrets
-from tests.features.topics.core.lone_node import Node
+from tests.support.secrets.cores import Secrets
+from tests.support.topics.lone_node import Node
 from tests.support.waiting import until
 
 PUBLISH, GROUP = "topics/t/publish", "topics/t/groups/g/"

@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.request import DONE, SecretLease, SecretsOperation, SecretsResponse
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.limits import HTTP_JSON_BYTES_MAX
-from tests.web.serving import Echo, drain, vault
+from tests.support.web.serving import Echo, drain, vault
 
 NOTHING: dict[str, list[str]] = {"errors": []}
 

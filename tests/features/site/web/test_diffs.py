@@ -8,7 +8,7 @@ import pytest
 from aspenfs.features.forge.web.pages.filters import decoded, diff_files
 from aspenfs.features.site.web.markup import CpuBudget
 from aspenfs.features.site.web.process import environment
-from tests.features.forge.gits import commit, make, run
+from tests.support.forge.gits import commit, make, run
 
 
 def test_a_diff_is_read_whatever_its_files_are_called_and_wherever_it_is_cut(tmp_path: Path) -> None:

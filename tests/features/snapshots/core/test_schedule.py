@@ -11,7 +11,7 @@ from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
-from tests.features.subject import CountingEntropy, StepClock
+from tests.support.trees.subject import CountingEntropy, StepClock
 
 
 class Cluster:

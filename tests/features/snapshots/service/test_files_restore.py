@@ -15,9 +15,9 @@ from aspenfs.features.snapshots.service.job import Report, Restore
 from aspenfs.features.snapshots.tree.files import OldFiles
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import SetAttr
-from tests.coherence.hosts import run
-from tests.features.files.core.administration import admins, alone_and_in_a_cluster
-from tests.sizes import sized
+from tests.support.coherence.hosts import run
+from tests.support.files.administration import admins, alone_and_in_a_cluster
+from tests.support.sizes import sized
 
 SQLITE = b"SQLite format 3\0"
 GIT = {b"u/": b"", b"u/HEAD": b"same", b"u/objects/": b"", b"u/refs/": b"", b"u/refs/main": b"old"}

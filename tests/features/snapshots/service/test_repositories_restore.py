@@ -19,8 +19,8 @@ from aspenfs.features.snapshots.service.repositories_restore import Repositories
 from aspenfs.kv import snapshots
 from aspenfs.kv.state import internal
 from aspenfs.kv.types import prefix_end
-from tests.features.forge.hosted import Hosted, in_trio
-from tests.features.forge.packs import commit_of, hex_of
+from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.packs import commit_of, hex_of
 
 FIRST, SECRET, LATER = (commit_of(Random(seed).randbytes(20_000)) for seed in range(3))
 KINDS = {value for value in vars(rows).values() if type(value) is bytes and value[:-1] == rows.KEYSPACE}

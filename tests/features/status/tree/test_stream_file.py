@@ -9,7 +9,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.status.tree.stream_file import open_stream
 from aspenfs.kv.types import put
-from tests.events.core.event_world import World, in_world
+from tests.support.events.event_world import World, in_world
 
 
 @in_world

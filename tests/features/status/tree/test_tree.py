@@ -11,8 +11,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.status.tree.tree import ClusterTree, as_text, health, members, metrics
-from tests.coherence.locks import lock
-from tests.features.subject import ROOT, Mounted, whole
+from tests.support.coherence.locks import lock
+from tests.support.trees.subject import ROOT, Mounted, whole
 
 STATUS: dict[str, Any] = {
     "cluster": "demo",

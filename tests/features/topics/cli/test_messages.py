@@ -12,7 +12,7 @@ from aspenfs.client import connection
 from aspenfs.client.topics import GroupConsumer, TopicClient
 from aspenfs.control.command import Call
 from aspenfs.features.topics.cli import topic
-from tests.control.controlled import Daemon, short_directory
+from tests.support.control.controlled import Daemon, short_directory
 
 SHOWN = {"id": 1, "partitions": [{"first": 0, "end": 5}]}
 

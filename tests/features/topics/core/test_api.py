@@ -14,7 +14,7 @@ from aspenfs.features.topics.core.model import TopicMessage, batches
 from aspenfs.features.topics.core.waitlist import WaitingConsumer
 from aspenfs.features.topics.feature import FEATURE
 from aspenfs.kv.types import delete
-from tests.features.topics.core.lone_node import Node, alone
+from tests.support.topics.lone_node import Node, alone
 
 
 @alone

@@ -11,8 +11,8 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import put
-from tests.features.forge.hosted import in_trio
-from tests.features.topics.core.lone_node import Node
+from tests.support.forge.hosted import in_trio
+from tests.support.topics.lone_node import Node
 
 
 class Member(Node):

@@ -13,7 +13,7 @@ from aspenfs.control.server import ControlServer
 from aspenfs.features.topics.core.model import INLINE_BYTES_MAX
 from aspenfs.features.topics.service.rpc import topic_commands
 from aspenfs.limits import CONTROL_REQUESTS_MAX
-from tests.features.topics.core.lone_node import Node
+from tests.support.topics.lone_node import Node
 
 
 def publish(number: int) -> dict[str, Any]:

@@ -8,7 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage, batches
-from tests.features.topics.core.lone_node import alone
+from tests.support.topics.lone_node import alone
 
 
 async def repeated(topics, sequence, *payloads, caller=b"shop"):

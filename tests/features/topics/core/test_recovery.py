@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import COMPETING, PARTITIONED, MessageDelivery, TopicMessage
-from tests.features.topics.core.lone_node import Node, alone
+from tests.support.topics.lone_node import Node, alone
 
 
 async def prepare(topics: Topics, payloads: bytes, partitions: int = 1, **settings: Any) -> None:

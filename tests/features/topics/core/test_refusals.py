@@ -19,7 +19,7 @@ from aspenfs.features.topics.feature import FEATURE
 from aspenfs.features.topics.service.rpc import topic_commands
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, NAME_BYTES_MAX, PROPOSAL_TIMEOUT_MS
-from tests.features.topics.core.lone_node import Node, alone
+from tests.support.topics.lone_node import Node, alone
 
 UNKNOWN = bytes(16)
 LARGE = TopicMessage(bytes(model.INLINE_BYTES_MAX + 1))

@@ -8,8 +8,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.topics.tree.drafts import DRAFTS_MAX, MessageDrafts, UnpublishedBudget
-from tests.features.subject import ROOT
-from tests.kv.subject import FakeClock
+from tests.support.kv.subject import FakeClock
+from tests.support.trees.subject import ROOT
 
 
 def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:

@@ -10,8 +10,8 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.tree.tree import TopicsTree
-from tests.features.topics.core.lone_node import Node, alone
-from tests.vfs.successors import Successors
+from tests.support.topics.lone_node import Node, alone
+from tests.support.vfs.successors import Successors
 
 
 async def mounted(node: Node) -> Successors:

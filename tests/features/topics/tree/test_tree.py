@@ -11,8 +11,8 @@ from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage
 from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Usage
-from tests.features.subject import Mounted, User
-from tests.features.topics.core.lone_node import Node, alone
+from tests.support.topics.lone_node import Node, alone
+from tests.support.trees.subject import Mounted, User
 
 EXCHANGE = 2
 

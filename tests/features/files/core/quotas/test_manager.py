@@ -14,11 +14,11 @@ from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.kv.types import put
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_WHITEOUT
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
-from tests.coherence.hosts import Hosts, run, together
-from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
-from tests.features.files.core.volumes import losing_races
-from tests.features.subject import ROOT
-from tests.sizes import sized
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
+from tests.support.files.volumes import losing_races
+from tests.support.sizes import sized
+from tests.support.trees.subject import ROOT
 
 
 @alone_and_in_a_cluster

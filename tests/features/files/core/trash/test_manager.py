@@ -14,10 +14,10 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.service import events as files_events
 from aspenfs.kv.types import delete, delete_range, put
 from aspenfs.limits import TRASH_PAUSE_S
-from tests.coherence.hosts import Hosts, run, together
-from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
-from tests.features.files.core.volumes import losing_races
-from tests.features.subject import User
+from tests.support.coherence.hosts import Hosts, run, together
+from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
+from tests.support.files.volumes import losing_races
+from tests.support.trees.subject import User
 
 
 async def _project(a: Admin) -> None:

@@ -11,8 +11,8 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.fuse.extra_requests import RawCaller
 from aspenfs.kv.types import put
-from tests.coherence.hosts import Hosts, run
-from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
+from tests.support.coherence.hosts import Hosts, run
+from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
 
 _BEYOND_PID_MAX = 1 << 23
 _VALUE_OF_0_2_0 = struct.Struct("<q?Q")

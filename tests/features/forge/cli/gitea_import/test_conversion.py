@@ -2,7 +2,7 @@
 
 from aspenfs.features.forge.cli.gitea_import.conversion import Converter
 from aspenfs.features.forge.core.validation import check_label, check_line, check_text
-from tests.features.forge.gitea_answers import issue, written
+from tests.support.forge.gitea_answers import issue, written
 
 
 def test_long_texts_are_continued_and_odd_names_are_reported():

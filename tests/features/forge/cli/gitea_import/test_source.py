@@ -6,8 +6,8 @@ import pytest
 from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.gitea_import.source import Source
 from aspenfs.outgoing.command_client import Answer
-from tests.features.forge.gitea_answers import TOKEN, FakeGitea
-from tests.features.forge.gits import PLAIN
+from tests.support.forge.gitea_answers import TOKEN, FakeGitea
+from tests.support.forge.gits import PLAIN
 
 
 @pytest.fixture

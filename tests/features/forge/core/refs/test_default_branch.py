@@ -6,7 +6,7 @@ import pytest
 
 from aspenfs.features.forge.core.refs.default_branch import PROVISIONAL_NS
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
-from tests.features.forge.teams import ADMIN, ANN, Team, in_team
+from tests.support.forge.teams import ADMIN, ANN, Team, in_team
 
 
 async def begin(team: Team, **settings: Any) -> None:

@@ -20,11 +20,11 @@ from aspenfs.features.forge.core.refs.update import CHANGES_MAX, SYMBOLIC_REFS_M
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import add, merge, prefix_end
-from tests.features.forge.forges import Bytes, filled, forge, history
-from tests.features.forge.gits import git, make, run
-from tests.features.forge.hosted import Hosted, in_trio
-from tests.features.forge.packs import commit_of, hex_of
-from tests.features.forge.teams import ANN, BOB, Team, in_team
+from tests.support.forge.forges import Bytes, filled, forge, history
+from tests.support.forge.gits import git, make, run
+from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.packs import commit_of, hex_of
+from tests.support.forge.teams import ANN, BOB, Team, in_team
 
 MAIN = b"refs/heads/main"
 ALICE = Principal(1, frozenset(("alice", "*")))

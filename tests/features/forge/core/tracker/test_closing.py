@@ -4,7 +4,7 @@ import pytest
 
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.tracker.closing import named_issues
-from tests.features.forge.teams import ANN, BOB, FOR_MAIN, MAIN, READER, Team, in_team
+from tests.support.forge.teams import ANN, BOB, FOR_MAIN, MAIN, READER, Team, in_team
 
 
 async def push(team, ref, value):

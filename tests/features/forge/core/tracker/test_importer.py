@@ -7,8 +7,8 @@ from aspenfs.features.forge.core.tracker.importer import Importer, SourceEntry
 from aspenfs.features.forge.core.tracker.issue_store import COMMENTS_BYTES_MAX
 from aspenfs.features.forge.core.tracker.items import LineAnchor
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
-from tests.features.forge.teams import ADMIN, ANN, BOB, FOR_MAIN, MAIN, READER, in_team
 from tests.features.forge.tracker_samples import ISSUE, begin
+from tests.support.forge.teams import ADMIN, ANN, BOB, FOR_MAIN, MAIN, READER, in_team
 
 
 async def import_patch(team):

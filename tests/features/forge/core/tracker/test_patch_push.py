@@ -8,7 +8,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
-from tests.features.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, FOR_MAIN, MAIN, READER, Team, in_team
+from tests.support.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, FOR_MAIN, MAIN, READER, Team, in_team
 
 
 async def pushed(team: Team, commit: str, who: Principal = ANN, suffix: str = "", *options: str) -> str:

@@ -10,9 +10,9 @@ from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_po
 from aspenfs.features.forge.service import events
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.kv import levels
-from tests.events.core.event_world import types_of
-from tests.features.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, CY, FOR_MAIN, MAIN, READER, Team, in_team
 from tests.features.forge.tracker_samples import ANCHOR, TOPIC
+from tests.support.events.event_world import types_of
+from tests.support.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, CY, FOR_MAIN, MAIN, READER, Team, in_team
 
 
 def text(*before, **replaced):

@@ -12,7 +12,7 @@ from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH, ItemEvent
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from aspenfs.kv import levels
 from aspenfs.kv.types import delete, delete_range, prefix_end, put
-from tests.features.forge.teams import ADMIN, ANN, BOB, CI, READER, Team, in_team
+from tests.support.forge.teams import ADMIN, ANN, BOB, CI, READER, Team, in_team
 
 
 @in_team

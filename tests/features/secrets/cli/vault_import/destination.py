@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.cli.vault_import.command import ImportRun
 from aspenfs.features.secrets.cli.vault_import.importer import Importer, LocalSecrets
 from aspenfs.features.secrets.cli.vault_import.source import SourceVault
-from tests.features.secrets.core.cores import Secrets
+from tests.support.secrets.cores import Secrets
 
 
 def rule(path: str, capabilities: str = "read", more: str = "") -> str:

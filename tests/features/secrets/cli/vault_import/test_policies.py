@@ -15,7 +15,7 @@ from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVaul
 from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
 from aspenfs.features.secrets.core.request import SecretsOperation
 from tests.features.secrets.cli.vault_import.destination import Node, outcomes, rule
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 WIDE, GUARD = rule("old/*"), rule("old/admin", "deny")
 UNKNOWN = rule("sys/events/*", more='subscribe_event_types = ["*"]')

@@ -16,7 +16,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.age import armor, file, hybrid, keys, scrypt, x25519
 from aspenfs.features.secrets.core.age.payload import CHUNK_BYTES
 from aspenfs.host.system import SystemEntropy
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 ENTROPY = SystemEntropy()
 CLASSIC, QUANTUM = x25519.X25519Identity(b"1" * 32), hybrid.HybridIdentity(b"2" * 32)

@@ -6,9 +6,9 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.audit.records import hash_path
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import CallerCredentials
-from tests.features.secrets.core.audit.memory_trail import audited
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
+from tests.support.secrets.memory_trail import audited
 
 USER = CallerCredentials(uid=1000, gid=100, pid=4242)
 

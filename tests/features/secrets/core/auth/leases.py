@@ -7,7 +7,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.auth.leases import LeaseHolder, SecretLeases
 from aspenfs.features.secrets.core.mounts import Tuning
 from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretLease, SecretsResponse
-from tests.features.secrets.core.engines import Bench, ask, bench
+from tests.support.secrets.engines import Bench, ask, bench
 
 CALLER = CallerIdentity(name="token t1", token="t1")
 

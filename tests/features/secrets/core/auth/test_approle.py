@@ -17,7 +17,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from tests.features.secrets.core.auth.storages import Slow
-from tests.features.secrets.core.engines import Bench, ask, bench, run
+from tests.support.secrets.engines import Bench, ask, bench, run
 
 
 class Subject(NamedTuple):

@@ -10,9 +10,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.cert.method import METHOD
 from aspenfs.features.secrets.core.router import CallerCredentials
-from tests.features.secrets.core.auth.client_certificates import CA, DAY, NOW, Made
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.client_certificates import CA, DAY, NOW, Made
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 FOR_SERVERS = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 

@@ -10,9 +10,9 @@ from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.unsealed import LEASES, TOKENS
 from aspenfs.host.system import SystemEntropy
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import ask
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import ask
 
 HOUR_S = 3600
 MAKER = """

@@ -8,9 +8,9 @@ import pytest
 from hvac import exceptions
 
 from aspenfs.features.secrets.web import vault
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
-from tests.web.serving import served
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
+from tests.support.web.serving import served
 
 POLICY = 'path "secret/data/app/*" {\r\n\tcapabilities = ["read"] # typed by hand\r\n}'
 MAKER = 'path "auth/token/create" { capabilities = ["update"] }'

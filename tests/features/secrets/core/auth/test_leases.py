@@ -7,7 +7,7 @@ from aspenfs.features.secrets.core.auth.leases import SecretLeases
 from aspenfs.features.secrets.core.mounts import Tuning
 from aspenfs.features.secrets.core.request import DONE, JSON, CallerIdentity, SecretLease, SecretsResponse
 from tests.features.secrets.core.auth.leases import CALLER, Around, subject
-from tests.features.secrets.core.engines import ask, bench, run
+from tests.support.secrets.engines import ask, bench, run
 
 
 def test_a_lease_ends_with_its_time_and_leaves_nothing() -> None:

@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.auth.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy
 from aspenfs.features.secrets.core.auth.policy_store import PolicyStore
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsOperation
-from tests.features.secrets.core.engines import bench, run
+from tests.support.secrets.engines import bench, run
 
 
 def acl(*texts: str, entity: str = "") -> Acl:

@@ -10,12 +10,12 @@ import trio
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsResponse
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.storages import Slow, Stops
 from tests.features.secrets.core.auth.tokens import subject
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import ask, bench, run
-from tests.kv.subject import FakeClock
+from tests.support.forge.hosted import in_trio
+from tests.support.kv.subject import FakeClock
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import ask, bench, run
 
 
 def test_a_token_lets_its_owner_in_and_nothing_else_does() -> None:

@@ -8,8 +8,8 @@ from aspenfs.features.secrets.core.auth import userpass
 from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.service import login_work
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 FAR = CallerCredentials(remote="192.0.2.1")
 USERS, TUNE = "auth/userpass/users", "sys/auth/userpass/tune"

@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.auth.users import ID_MAX, UnixUsers
 from aspenfs.features.secrets.core.request import CallerIdentity
 from tests.features.secrets.core.auth.storages import Slow
-from tests.features.secrets.core.engines import ask, bench, run
+from tests.support.secrets.engines import ask, bench, run
 
 
 def test_from_the_start_root_may_everything_and_others_have_default() -> None:

@@ -11,7 +11,7 @@ from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.auth.wrapping import Wrapping
 from aspenfs.features.secrets.core.request import DONE, CallerIdentity, SecretLease, SecretsResponse
 from tests.features.secrets.core.auth.storages import Slow
-from tests.features.secrets.core.engines import Bench, ask, bench, run
+from tests.support.secrets.engines import Bench, ask, bench, run
 
 ANSWER = SecretsResponse(
     data={"password": "canary", "n": [1, None]},

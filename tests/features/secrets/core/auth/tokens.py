@@ -7,8 +7,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsResponse
 from aspenfs.kv.memory_store import MemoryStore
-from tests.features.secrets.core.engines import Bench, ask, bench
-from tests.kv.subject import FakeClock
+from tests.support.kv.subject import FakeClock
+from tests.support.secrets.engines import Bench, ask, bench
 
 
 class Subject(NamedTuple):

@@ -9,8 +9,8 @@ from aspenfs.features.secrets.cli.vault_import.policies import SourcePolicy
 from aspenfs.features.secrets.core.auth.failed_logins import BURST
 from aspenfs.features.secrets.core.identity.index import TOKEN, UNIX, IdentityIndex
 from aspenfs.features.secrets.core.router import CallerCredentials
-from tests.features.secrets.core.engines import run
-from tests.features.secrets.core.identity.people import (
+from tests.support.secrets.engines import run
+from tests.support.secrets.people import (
     ACCOUNT,
     STRANGER,
     Place,

@@ -15,8 +15,8 @@ from aspenfs.features.forge.web.authentication import identify_entity, identify_
 from aspenfs.features.secrets.core.identity.ssh_keys import KEYS_MAX, read_key
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.ssh.keys import private_text, public_text
-from tests.features.secrets.core.engines import run
-from tests.features.secrets.core.identity.people import Place, new_key, suspend_commits
+from tests.support.secrets.engines import run
+from tests.support.secrets.people import Place, new_key, suspend_commits
 
 
 def security_key():

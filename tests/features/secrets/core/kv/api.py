@@ -5,7 +5,7 @@ from typing import Any
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.request import SecretsResponse
 from aspenfs.features.secrets.core.storage import ENTRIES
-from tests.features.secrets.core.engines import Bench, ask, bench
+from tests.support.secrets.engines import Bench, ask, bench
 
 VERSIONS: dict[str, Any] = {
     "3": {"created_time": "2020-01-03T00:00:00.123456789Z", "deletion_time": "", "destroyed": False},

@@ -11,8 +11,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.kv.engine import merged
 from aspenfs.features.secrets.core.request import SecretsResponse
 from aspenfs.features.secrets.core.storage import ENTRIES
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.kv.api import Kv
+from tests.support.secrets.engines import run
 
 Ask = Callable[..., Awaitable[SecretsResponse]]
 

@@ -7,8 +7,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.secrets.core.fields import show_time
 from aspenfs.features.secrets.core.request import CallerIdentity
-from tests.features.secrets.core.engines import ask, run
 from tests.features.secrets.core.kv.api import METADATA, VALUES, VERSIONS, Kv
+from tests.support.secrets.engines import ask, run
 
 
 async def take(kv: Kv, metadata: dict[str, Any] = METADATA, **given: Any) -> Any:

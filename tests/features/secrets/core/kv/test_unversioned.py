@@ -9,9 +9,9 @@ from aspenfs.features.secrets.core.kv import engine
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.kv.levels import KV_VERSION_1
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.audit.memory_trail import audited
-from tests.features.secrets.core.cores import Secrets
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.memory_trail import audited
 
 VERSION_1 = {"type": "kv", "options": {"version": "1"}}
 

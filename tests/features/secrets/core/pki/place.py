@@ -13,7 +13,7 @@ from cryptography.x509.oid import NameOID
 
 from aspenfs.features.secrets.core.pki import PkiEngine
 from aspenfs.features.secrets.core.request import ROOT, CallerIdentity, SecretsResponse
-from tests.features.secrets.core.engines import Bench, ask, bench
+from tests.support.secrets.engines import Bench, ask, bench
 
 JSON = Mapping[str, Any]
 

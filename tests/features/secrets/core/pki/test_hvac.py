@@ -10,9 +10,9 @@ import pytest
 from starlette.routing import BaseRoute
 
 from aspenfs.features.secrets.web import vault
-from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.pki.place import Openssl, certificate, csr
-from tests.web.serving import served
+from tests.support.secrets.cores import Secrets
+from tests.support.web.serving import served
 
 EC = {"key_type": "ec"}
 

@@ -13,9 +13,9 @@ from cryptography.x509.oid import NameOID
 from aspenfs import errors
 from aspenfs.features.secrets.core.pki import der
 from aspenfs.features.secrets.core.pki.lifetime import moment_s
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, certificate, csr
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.engines import run
 
 
 def test_an_issued_certificate_comes_with_key_chain_serial_and_expiration() -> None:

@@ -8,8 +8,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Openssl, Place, certificate, csr
+from tests.support.secrets.engines import run
 
 
 def test_an_exported_root_shows_its_key_once_and_an_internal_one_never() -> None:

@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Openssl, Place, certificate
+from tests.support.secrets.engines import run
 
 KINDS = [("ec", 224), ("ec", 256), ("ec", 384), ("ec", 521), ("ed25519", 0), ("rsa", 2048)]
 

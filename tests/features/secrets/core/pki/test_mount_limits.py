@@ -2,8 +2,8 @@
 
 from cryptography import x509
 
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
 
 LATE = "2099-01-01T00:00:00Z"
 

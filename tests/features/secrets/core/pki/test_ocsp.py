@@ -10,8 +10,8 @@ from cryptography.x509 import ocsp
 from cryptography.x509.ocsp import OCSPCertStatus, OCSPResponseStatus
 
 from aspenfs.features.secrets.core.request import SecretsResponse
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, certificate
+from tests.support.secrets.engines import run
 
 
 def asked(leaf: str, issuer: str, algorithm: hashes.HashAlgorithm | None = None) -> bytes:

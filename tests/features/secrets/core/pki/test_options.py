@@ -18,8 +18,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.pki import tidy
 from aspenfs.features.secrets.core.pki.sans import NAMES_MAX
 from tests.features.secrets.core.auth.storages import Stops
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, certificate, csr
+from tests.support.secrets.engines import run
 
 NAME, OID = "a.example.com", x509.ObjectIdentifier("1.2.3")
 LEAF = {"common_name": NAME}

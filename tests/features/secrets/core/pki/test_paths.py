@@ -13,9 +13,9 @@ from aspenfs.features.secrets.core.pki.engine import ROUTES
 from aspenfs.features.secrets.core.pki.pem import certificate_pem
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.schema import ApiRoute
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, csr
-from tests.sizes import sized
+from tests.support.secrets.engines import run
+from tests.support.sizes import sized
 
 READ, UPDATE, LIST = SecretsOperation.READ, SecretsOperation.UPDATE, SecretsOperation.LIST
 

@@ -12,8 +12,8 @@ from cryptography.x509.oid import NameOID, ObjectIdentifier
 from aspenfs import errors
 from aspenfs.features.secrets.core.pki import der
 from aspenfs.features.secrets.core.request import ROOT, CallerIdentity
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, certificate, csr
+from tests.support.secrets.engines import run
 
 UPN = "1.3.6.1.4.1.311.20.2.3"
 BELOW = {"allowed_domains": "example.com", "allow_subdomains": True}

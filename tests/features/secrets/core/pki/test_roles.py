@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place
+from tests.support.secrets.engines import run
 
 # What Vault's documentation says of roles/:name (API, "Create/Update role").
 DEFAULTS = {

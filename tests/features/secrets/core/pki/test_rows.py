@@ -5,8 +5,8 @@ from typing import Any
 import msgpack
 from cryptography import x509
 
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, certificate
+from tests.support.secrets.engines import run
 
 
 def _with_more(value: Any) -> Any:

@@ -9,8 +9,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.seal.cluster_unseal import KIND, ClusterUnseal
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 Handler = Callable[[Any, Any], Awaitable[Any]]
 

@@ -11,8 +11,8 @@ from aspenfs.features.secrets.core.seal.state import ROW_KEYS_KEPT, Seal
 from aspenfs.features.secrets.core.storage import ENTRIES, SealedStorage, term_of
 from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import prefix_end
-from tests.features.secrets.core.cores import KeysHere, Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import KeysHere, Secrets
+from tests.support.secrets.engines import run
 
 
 async def no_rows() -> str:

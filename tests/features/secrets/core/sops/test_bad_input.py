@@ -16,7 +16,7 @@ from aspenfs.features.secrets.core.sops import creation_rules, data_keys, docume
 from aspenfs.features.secrets.core.sops.metadata import MasterKey
 from aspenfs.features.secrets.core.sops.selection import EncryptionRule
 from tests.features.secrets.core.sops.sealing import CLOCK, ENTROPY, RECIPIENTS, opened, original, sealed
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 PLAIN = "# note\na: one\nb:\n  - 2\n"
 

@@ -17,7 +17,7 @@ from tests.features.secrets.core.sops.sealing import (
     opened,
     sealed,
 )
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 PLAIN = """# The database
 db:

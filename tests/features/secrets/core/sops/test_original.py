@@ -19,7 +19,7 @@ from tests.features.secrets.core.sops.sealing import (
     original,
     sealed,
 )
-from tests.sizes import sized
+from tests.support.sizes import sized
 
 # fmt: off
 SCALARS = [

@@ -12,8 +12,8 @@ from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.storage import ENTRIES
 from aspenfs.features.secrets.core.system.rekey import read_share
 from aspenfs.kv.types import prefix_end
-from tests.features.secrets.core.cores import Secrets
-from tests.features.secrets.core.engines import run
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.engines import run
 
 
 async def data(secrets: Secrets, operation: str, path: str, body: Any = None, token: str = "") -> Any:

@@ -11,7 +11,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsResponse
 from aspenfs.features.secrets.core.transit import TransitEngine
-from tests.features.secrets.core.engines import Bench, ask, bench
+from tests.support.secrets.engines import Bench, ask, bench
 
 ENCRYPTING = ("aes128-gcm96", "aes256-gcm96", "aes256-gcm-siv", "chacha20-poly1305", "xchacha20-poly1305",
               "rsa-2048", "hpke-x25519", "hpke-mlkem768-x25519")  # fmt: skip

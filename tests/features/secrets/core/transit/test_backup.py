@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import DONE
 from aspenfs.features.secrets.core.transit.keys import VERSION_MAX
-from tests.features.secrets.core.engines import ask, run
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64, vault_backup
-from tests.sizes import sized
+from tests.support.secrets.engines import ask, run
+from tests.support.sizes import sized
 
 OPEN = {"exportable": True, "allow_plaintext_backup": True}
 

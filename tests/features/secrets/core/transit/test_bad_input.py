@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.transit.api import Api, b64
-from tests.sizes import sized
+from tests.support.secrets.engines import run
+from tests.support.sizes import sized
 
 PARTS = [
     "keys", "config", "rotate", "trim", "encrypt", "decrypt", "rewrap", "datakey", "plaintext",

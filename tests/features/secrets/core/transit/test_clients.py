@@ -10,9 +10,9 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.web import vault
-from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.transit.api import b64
-from tests.web.serving import served
+from tests.support.secrets.cores import Secrets
+from tests.support.web.serving import served
 
 
 def test_hvac_does_with_transit_what_it_can() -> None:

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsResponse
 from aspenfs.features.secrets.core.storage import ENTRIES
-from tests.features.secrets.core.engines import ask, run
 from tests.features.secrets.core.transit.api import ENCRYPTING, SIGNING, Api, b64
-from tests.sizes import sized
+from tests.support.secrets.engines import ask, run
+from tests.support.sizes import sized
 
 DERIVING = [name for name in ENCRYPTING if "gcm" in name or "poly" in name]
 BOUND = [name for name in ENCRYPTING if name != "rsa-2048"]

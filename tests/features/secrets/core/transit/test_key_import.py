@@ -13,8 +13,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.request import DONE
 from aspenfs.features.secrets.core.transit import key_import
 from aspenfs.features.secrets.core.transit.asymmetric import to_der
-from tests.features.secrets.core.engines import ask, run
 from tests.features.secrets.core.transit.api import Api, b64
+from tests.support.secrets.engines import ask, run
 
 KEY = bytes(range(32))
 

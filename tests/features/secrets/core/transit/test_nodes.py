@@ -10,8 +10,8 @@ import trio
 from aspenfs import errors
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.features.secrets.core.transit.keystore import ROWS_AT_ONCE
-from tests.features.secrets.core.engines import ask, bench, run
 from tests.features.secrets.core.transit.api import Api, Slow, b64, slow
+from tests.support.secrets.engines import ask, bench, run
 
 
 def test_no_rotation_is_lost_when_nodes_rotate_at_once() -> None:

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.transit.api import SIGNING, Api, b64
-from tests.sizes import sized
+from tests.support.secrets.engines import run
+from tests.support.sizes import sized
 
 MESSAGE = b"pay 7 to alice"
 

@@ -8,8 +8,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.request import DONE
 from aspenfs.features.secrets.core.transit.backup import write_backup
 from aspenfs.features.secrets.core.transit.vault_export import export_kind, read_export
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64
+from tests.support.secrets.engines import run
 
 
 async def export(api: Api, name: str) -> tuple[Any, Any, Any]:

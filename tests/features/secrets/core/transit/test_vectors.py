@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.transit.symmetric import hchacha20
-from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.transit.api import Api, b64, vault_backup
+from tests.support.secrets.engines import run
 
 VECTORS = Path(cryptography_vectors.__file__).parent
 Vector = Mapping[str, str]

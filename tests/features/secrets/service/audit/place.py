@@ -11,7 +11,7 @@ from aspenfs.features.secrets.core.audit.records import TrailHeads
 from aspenfs.features.secrets.service.audit.trail import AuditTrail, files
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB
-from tests.kv.subject import FakeClock, FakeEntropy
+from tests.support.kv.subject import FakeClock, FakeEntropy
 
 FILE_BYTES = 300 * KIB
 

@@ -9,9 +9,9 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.service.audit.copies import copy_records
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.service.audit.place import Place
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
 from tests.support.waiting import until
 
 

@@ -17,8 +17,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.audit.records import AuditRecord
 from aspenfs.features.secrets.service.audit.trail import AuditTrail, files
 from aspenfs.limits import KIB
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.service.audit.place import FILE_BYTES, Place
+from tests.support.forge.hosted import in_trio
 from tests.support.waiting import until
 
 

@@ -14,7 +14,7 @@ from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.features.secrets.service.keyholder.files import FileKeyHolder
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import UNSEAL_MAJORITY_S
-from tests.features.secrets.core.cores import KeysHere, Secrets
+from tests.support.secrets.cores import KeysHere, Secrets
 
 
 class FileKeys(KeysHere):

@@ -17,8 +17,8 @@ from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.features.secrets.service.keyholder.frames import Descriptor
 from aspenfs.features.secrets.service.keyholder.process import ProcessKeyHolder
 from aspenfs.host.system import SystemEntropy
-from tests.features.forge.hosted import in_trio
-from tests.features.secrets.core.cores import KeysHere, Secrets
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import KeysHere, Secrets
 
 
 class Keys(KeysHere):

@@ -9,8 +9,8 @@ from aspenfs.features.secrets.core.audit.records import NoAudit
 from aspenfs.features.secrets.core.engines import SecretsCore
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.service.fetch import HttpFetch
-from tests.features.secrets.core.cores import KeysHere, Secrets
-from tests.features.secrets.issuer import GITHUB, Issuer
+from tests.support.secrets.cores import KeysHere, Secrets
+from tests.support.secrets.issuer import GITHUB, Issuer
 
 ROLE = {"role_type": "jwt", "user_claim": "sub", "bound_audiences": GITHUB["aud"]}
 

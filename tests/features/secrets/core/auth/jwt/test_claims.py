@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import ROLE, configured
-from tests.features.secrets.issuer import GITHUB, GITLAB, KUBERNETES
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES
 
 PAGE = Path(__file__).parents[6] / "docs/secrets/jwt.md"
 

@@ -5,11 +5,11 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.jwt.config import is_safe_url
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import Node, configured
-from tests.features.secrets.issuer import Issuer, SigningKey
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.issuer import Issuer, SigningKey
 from tests.support.waiting import until
-from tests.web.self_signed import make
+from tests.support.web.self_signed import make
 
 DISCOVERY = "/.well-known/openid-configuration"
 

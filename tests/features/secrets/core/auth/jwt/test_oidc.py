@@ -8,12 +8,12 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.jwt.oidc import EXCHANGES_MAX
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import Node, configured
-from tests.features.secrets.issuer import CLIENT_ID, Issuer, SigningKey
-from tests.outgoing.certificates import private_ca
-from tests.outgoing.proxy import proxying
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.issuer import CLIENT_ID, Issuer, SigningKey
 from tests.support.waiting import until
+from tests.support.web.certificates import private_ca
+from tests.support.web.proxy import proxying
 
 BACK = "http://localhost:8250/oidc/callback"
 PAGE = "https://aspen.example.net/back"

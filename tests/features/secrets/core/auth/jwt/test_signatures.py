@@ -7,9 +7,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from aspenfs import errors
-from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.auth.jwt.nodes import configured
-from tests.features.secrets.issuer import SigningKey, encoded
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.issuer import SigningKey, encoded
 
 
 @in_trio
