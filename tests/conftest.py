@@ -2,13 +2,14 @@
 
 import ctypes
 import gc
+import os
 import random
 import signal
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Generator
 from functools import cache
-from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +20,9 @@ from tests.support.sizes import sized
 
 _CLONE_NEWNS: Final = 0x20000
 _HERE: Final = Path(__file__).parent
-# Files in these directories take up to minutes. They all start within this share of the run, so that no
-# worker is left alone with one at the end.
-_LONG: Final = {_HERE / "sim": 0.8, _HERE / "mount/cluster": 0.75, _HERE / "mount": 0.85}
+# Files of these kinds take up to minutes. They all start within this share of the run, so that no worker is
+# left alone with one at the end.
+_LONG: Final = {"sim": 0.8, "real cluster": 0.75, "real mount": 0.85}
 
 
 @cache
@@ -86,20 +87,33 @@ def pytest_make_collect_report(
     return report
 
 
+def _kind(tests: list[pytest.Item]) -> str:
+    """Returns the kind of the file with these tests: its directory, or what it mounts."""
+    directory = os.path.relpath(tests[0].path.parent, _HERE)
+    if not directory.startswith("mount/") or directory == "mount/posix":
+        return directory
+    has_cluster = hasattr(tests[0].module, "Cluster") or any("cluster" in test.fixturenames for test in tests)
+    return "real cluster" if has_cluster else "real mount"
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Spreads the files of each directory evenly over a parallel run.
+    """Spreads the files of each kind evenly over a parallel run.
 
     Simulations only compute and clusters mostly wait. Side by side they keep the processors busy.
     """
     if not _is_worker(config):
         return
-    starts = {}
-    paths = sorted({item.path for item in items}, key=lambda path: (path.parent, path.name))
-    for directory, group in groupby(paths, lambda path: path.parent):
-        files = list(group)
-        for index, path in enumerate(files):
-            starts[path] = (index + 0.5) / len(files) * _LONG.get(directory, 1.0)
+    tests, kinds = defaultdict(list), defaultdict(list)
+    for item in items:
+        tests[item.path].append(item)
+    for path in sorted(tests):
+        kinds[_kind(tests[path])].append(path)
+    starts = {
+        path: (index + 0.5) / len(files) * _LONG.get(kind, 1.0)
+        for kind, files in kinds.items()
+        for index, path in enumerate(files)
+    }
     items.sort(key=lambda item: (starts[item.path], item.path))
 
 

@@ -57,3 +57,16 @@ def imports_of_tests() -> list[tuple[str, str]]:
 def test_nothing_imports_a_test_file() -> None:
     """What several files need belongs in a module of its own."""
     assert not [(importer, name) for importer, name in imports_of_tests() if ".test_" in name]
+
+
+def test_helpers_that_several_folders_import_are_in_support() -> None:
+    """Each feature counts as one folder, in tests/features/ and in tests/mount/."""
+
+    def folder(module: str) -> str:
+        return re.match(r"\w+\.(features\.|mount\.)?\w+", module)[0]
+
+    assert not [
+        (importer, name)
+        for importer, name in imports_of_tests()
+        if folder(name) not in ("tests.support", folder(importer))
+    ]

@@ -1,6 +1,6 @@
 """What release 0.3.0 offers to scripts and programs is still there (`tests/compat/surface-0.3.0.txt`).
 
-Metrics, paths and JSON fields need a mount (`tests/mount/test_frozen_states.py`).
+Metrics, paths and JSON fields need a mount (`tests/mount/upgrades/test_frozen_states.py`).
 """
 
 import ast

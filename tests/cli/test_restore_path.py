@@ -1,4 +1,7 @@
-"""`aspen restore --path` and `--list`. tests/mount/test_backup.py compares a copy with a real mount."""
+"""`aspen restore --path` and `--list`.
+
+tests/mount/backup/test_backup.py compares a copy with a real mount.
+"""
 
 import json
 import os

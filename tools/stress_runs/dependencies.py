@@ -30,9 +30,9 @@ TESTS = {  # with the libraries that each is there for
     "features/secrets/core/sops/test_file.py": "regex",
     "features/secrets/core/transit/test_signatures.py": "cryptography",
     "features/site/web/test_markup.py": "markdown-it-py nh3 pygments",
-    "mount/test_etcd.py": "grpcio protobuf",
-    "mount/test_forge_pages.py": "pyfuse3 trio blake3 h11 starlette jinja2 markupsafe",
-    "mount/test_logins.py": "pyopenssl",
+    "mount/etcd/test_etcd.py": "grpcio protobuf",
+    "mount/site/test_forge_pages.py": "pyfuse3 trio blake3 h11 starlette jinja2 markupsafe",
+    "mount/access/test_logins.py": "pyopenssl",
     "mount/cluster/test_iroh.py": "iroh",
 }
 IMPORT_ALL = """

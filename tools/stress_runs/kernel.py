@@ -31,10 +31,14 @@ TESTS = [  # few, because a mount takes five seconds there
     "tests/mount/posix/test_locks.py",
     "tests/mount/posix/test_mapped.py",
     "tests/mount/posix/test_rename.py",
-    "tests/mount/test_kv_mount.py",
-    "tests/mount/test_whole_values.py",
-    "tests/mount/test_ending.py",
-    "tests/mount/test_takeover*.py",
+    "tests/mount/kv/test_kv.py",
+    "tests/mount/kv/test_whole_values.py",
+    "tests/mount/daemon/test_ending.py",
+    "tests/mount/takeover/test_takeover.py",
+    "tests/mount/takeover/test_forge_topics.py",
+    "tests/mount/takeover/test_kv.py",
+    "tests/mount/takeover/test_object_store.py",
+    "tests/mount/takeover/test_secrets.py",
 ]
 PACKAGES = [  # as in tools/lib.sh
     "user-mode-linux command -v linux.uml",

@@ -17,11 +17,11 @@ SYSTEM = "system"
 VERSIONS = [SYSTEM, "3.12", "3.13", "3.14"]
 TESTS = [
     "tests/host/test_linux.py",
-    "tests/mount/test_hooks.py",
-    "tests/mount/test_http.py",
-    "tests/mount/test_topic_commands.py",
-    "tests/mount/cluster/test_lock_command.py",
-    "tests/mount/cluster/test_secrets.py",
+    "tests/mount/events/test_hooks.py",
+    "tests/mount/secrets/test_http.py",
+    "tests/mount/topics/test_commands.py",
+    "tests/mount/kv/test_lock_command.py",
+    "tests/mount/secrets/test_cluster.py",
 ]
 EPISODES = "burst,lockfile,push,watch,queue,restart,check,backup,replace"
 

@@ -1,6 +1,6 @@
 """The model of what the programs of `residents.py` may lose on a client: the table in docs/clients.md.
 
-`failovers.py` and `tests/mount/cluster/test_client_failover.py` judge by it.
+`failovers.py` and `tests/mount/clients/test_failover.py` judge by it.
 """
 
 import contextlib

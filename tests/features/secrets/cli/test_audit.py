@@ -1,4 +1,4 @@
-"""`aspen audit` on the files of a trail, without a daemon. With one: tests/mount/test_commands.py."""
+"""`aspen audit` on the files of a trail, without a daemon. With one: tests/mount/secrets/test_commands.py."""
 
 from pathlib import Path
 from types import SimpleNamespace

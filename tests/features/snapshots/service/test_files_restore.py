@@ -1,4 +1,7 @@
-"""Restores of units and hard links, without a kernel. `tests/mount/test_snapshots.py` has git and SQLite."""
+"""Restores of units and hard links, without a kernel.
+
+`tests/mount/snapshots/test_snapshots.py` has git and SQLite.
+"""
 
 import stat
 from itertools import count

@@ -1,4 +1,4 @@
-"""Which items a directory gets back. `tests/mount/test_quotas_and_trash.py` has real programs."""
+"""Which items a directory gets back. `tests/mount/files/test_quotas_and_trash.py` has real programs."""
 
 import os
 import struct

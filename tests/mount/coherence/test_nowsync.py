@@ -1,6 +1,6 @@
 """The tests of coherence on `nowsync` mounts: a change is seen elsewhere though it was not yet committed.
 
-The slow ones run with `ASPEN_TEST_MODE=nowsync pytest tests/mount/cluster/test_coherence.py`.
+The slow ones run with `ASPEN_TEST_MODE=nowsync pytest tests/mount/coherence/test_coherence.py`.
 """
 
 from tests.support.mount.cases_coherence import (  # noqa: F401 – pytest collects them here

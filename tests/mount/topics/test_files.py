@@ -154,7 +154,7 @@ HANDLERS = {
 
 def recipe(language: str, group: Path) -> list[str]:
     """The command that runs a worker of the manual."""
-    page = (Path(__file__).parents[2] / "docs/events/files.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/events/files.md").read_text()
     text = re.findall(f"```{language}\n(.*?)```", page, re.DOTALL)[0]
     script = f"{HANDLERS[language]}\n" + text.replace("/mnt/aspen/topics/jobs/groups/workers", str(group))
     return ["node", "--input-type=module", "-e", script] if language == "js" else [language, "-c", script]

@@ -19,7 +19,7 @@ from requests.adapters import HTTPAdapter
 from urllib3.connection import HTTPConnection
 from urllib3.connectionpool import HTTPConnectionPool
 
-from tests.mount.vault_api import Api
+from tests.mount.secrets.vault_api import Api
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for

@@ -9,8 +9,8 @@ import pytest
 
 from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host.paths import StateDirectory
-from tests.mount.broken.sitecustomize import BUG
-from tests.mount.processes import Service
+from tests.mount.daemon.broken.sitecustomize import BUG
+from tests.mount.daemon.processes import Service
 from tests.support.mount.mounting import ROOT, Mount, alive
 from tests.support.mount.networks import without_mounts
 from tests.support.sizes import long_only
@@ -83,7 +83,7 @@ def test_systemd_starts_a_daemon_without_a_keeper_again_that_a_bug_has_ended() -
     lasting = {int(code) for code in line.partition("=")[2].split()}
     mount = Mount()
     bug = mount.base / "bug"
-    mount.environment |= {BUG: str(bug), "PYTHONPATH": f"{ROOT}/tests/mount/broken:{ROOT}"}
+    mount.environment |= {BUG: str(bug), "PYTHONPATH": f"{ROOT}/tests/mount/daemon/broken:{ROOT}"}
     try:
         service = Service(mount, "nokeeper")
         assert service.hear()["READY"] == "1"

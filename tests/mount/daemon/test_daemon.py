@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cluster.peers.settings import host_name
-from tests.mount.processes import Service
+from tests.mount.daemon.processes import Service
 from tests.support.faults.torture import Torture
 from tests.support.mount.copying import copy_file_range
 from tests.support.mount.forking import UNFORKED, forked

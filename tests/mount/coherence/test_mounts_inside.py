@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.older.sitecustomize import RELEASE
+from tests.mount.coherence.older.sitecustomize import RELEASE
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.container import MOUNTED, Container
 from tests.support.mount.networks import usable_network
@@ -24,7 +24,7 @@ SMALL_LOG = True
 
 pytestmark = pytest.mark.mount
 ROOT = Path(__file__).parents[3]
-OLDER = {RELEASE: "6.1.0-32-amd64", "PYTHONPATH": f"{ROOT}/tests/mount/older:{ROOT}"}
+OLDER = {RELEASE: "6.1.0-32-amd64", "PYTHONPATH": f"{ROOT}/tests/mount/coherence/older:{ROOT}"}
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 SMALL_LOG = True
 
-POSIX, KV = "tests/mount/posix", "tests/mount/test_kv_mount.py"
+POSIX, KV = "tests/mount/posix", "tests/mount/kv/test_kv.py"
 USUAL: Final = [(1, "owned", [f"{POSIX}/test_locks.py"])]
 LONG: Final = [(1, "owned", [POSIX]), (1, "root", [KV]), (3, "root", [POSIX, KV])]
 

@@ -9,13 +9,13 @@ import pytest
 
 from tests.support.mount.mounting import Mount
 
-PAGE = Path(__file__).parents[2] / "docs/getting-started.md"
+PAGE = Path(__file__).parents[3] / "docs/getting-started.md"
 pytestmark = pytest.mark.mount
 
 
 def steps() -> list[tuple[str, str]]:
     """(command, expected output) of each `$ ` line of the session."""
-    # Those with the name of a host before the $ are for tests/mount/cluster/test_readme.py.
+    # Those with the name of a host before the $ are for tests/mount/manual/test_readme.py.
     blocks = re.findall(r"```console\n(\$ .*?)```", PAGE.read_text(), re.DOTALL)
     found: list[tuple[str, str]] = []
     for line in "".join(blocks).splitlines():

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from aspenfs.features.secrets.cli.vault_import.source import read_token
-from tests.mount.vault_api import Api
+from tests.mount.secrets.vault_api import Api
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for

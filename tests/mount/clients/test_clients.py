@@ -1,6 +1,6 @@
 """Client mounts as their users meet them: the commands, the trees of an export, fstab, and the status.
 
-`cluster/test_readme.py` types the page on clients.
+`tests/mount/manual/test_readme.py` types the page on clients.
 """
 
 import json

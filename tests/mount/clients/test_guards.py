@@ -30,7 +30,7 @@ from aspenfs.features.files.core import acl
 from aspenfs.features.secrets.tree.kv import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs.lock_table import END_MAX
-from tests.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
+from tests.mount.clients.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.support.mount import forking
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster

@@ -14,7 +14,7 @@ from tests.support.mount.mounting import Mount
 
 pytestmark = pytest.mark.mount
 
-PAGE = (Path(__file__).parents[2] / "docs/python.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/python.md").read_text(encoding="utf-8")
 SERVICE, *EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
 # It imports first, because the checkout may be closed to other users.
 AS_NOBODY = "import os, aspenfs.client.api; os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
