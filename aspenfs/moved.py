@@ -23,10 +23,10 @@ KEPT = {
     "features.forge.cli.gitea_import.source", "features.secrets.cli.secrets", "features.secrets.core.pki.pem",
     "features.secrets.core.router", "features.secrets.core.unsealed", "features.secrets.feature",
     "features.secrets.tree.plain_keys", "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw",
-    "fuse.tap", "fuse.turns", "host.descendants", "kv.journal", "kv.leases", "kv.watch", "limits",
-    "sim.cluster", "sim.disk_image", "sim.faults", "sim.invariants", "sim.machine", "sim.network",
-    "sim.process", "sim.releases", "sim.scheduler", "sim.simulation", "sim.state", "sim.threads", "sim.world",
-    "vfs.coherence", "vfs.inodes", "vfs.permissions",
+    "fuse.tap", "fuse.turns", "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults",
+    "sim.invariants", "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler",
+    "sim.simulation", "sim.state", "sim.threads", "sim.world", "vfs.coherence", "vfs.inodes",
+    "vfs.permissions",
 }  # fmt: skip
 
 

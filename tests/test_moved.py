@@ -72,8 +72,11 @@ def test_each_line_of_the_table_leads_somewhere_and_no_old_name_has_a_new_meanin
         ("from aspenfs.cluster.raft import Raft", "aspenfs.cluster.raft.node.Raft"),
         ("from aspenfs.blobs.store import BlobStore", "aspenfs.chunks.local.store.ChunkStore"),
         ("from aspenfs.filesystem.check import Problem", "aspenfs.features.check.Problem"),
-        ("from aspenfs.kv.watch import Hub", "aspenfs.kv.watch.WatchHub"),
-        ("from aspenfs.kv import ahead; ahead.Ahead", "aspenfs.kv.speculative.writes.SpeculativeWrites"),
+        ("from aspenfs.kv.watch import Hub", "aspenfs.state_machine.watch.WatchHub"),
+        (
+            "from aspenfs.kv import ahead; ahead.Ahead",
+            "aspenfs.state_machine.speculative.writes.SpeculativeWrites",
+        ),
     ],
 )
 def test_an_old_name_warns_at_the_line_that_uses_it(old, new):

@@ -24,11 +24,11 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.format import seal
 from aspenfs.chunks.objects.rows import Manifest
 from aspenfs.host.identity import NodeIdentity
-from aspenfs.kv import levels
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.types import Record, RowReader, cut, delete, merge, prefix_end
 from aspenfs.limits import OBJECT_BYTES, OBJECT_CHUNKS_MAX, TXN_OPS_MAX
 from aspenfs.seams import Entropy
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.types import Record, RowReader, cut, delete, merge, prefix_end
 
 
 class RestoreDestination(NamedTuple):

@@ -32,11 +32,11 @@ from aspenfs.features.kv.tree import attributes, listing, paths
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.state import State
 from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.state import State
 from aspenfs.vfs.tree import Attr
 
 NO_OWNER: Final = -1  # as chown(2) takes it

@@ -26,8 +26,8 @@ from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.features.files.core import units
-from aspenfs.kv.rows import Row
 from aspenfs.limits import MIB
+from aspenfs.state_machine.rows import Row
 
 _DEPTH_MAX: Final = 400  # directories in each other; Python's stack has room for that many
 

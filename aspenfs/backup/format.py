@@ -21,8 +21,8 @@ import msgpack
 from blake3 import blake3
 
 from aspenfs.errors import Corrupt
-from aspenfs.kv import levels
 from aspenfs.limits import BACKUP_FRAME_BYTES_MAX
+from aspenfs.state_machine import levels
 
 MAGIC: Final = b"ASPENBAK"
 FILE_HEAD: Final = Struct("<8sII")
@@ -35,7 +35,7 @@ _ADVICE: Final = "this backup cannot be used; take another one"
 
 class BackupFrameKind(IntEnum):
     HEADER = 1  # the first frame: a msgpack map, see BackupHeader
-    ROWS = 2  # rows (kv/rows.py), all in key order
+    ROWS = 2  # rows (state_machine/rows.py), all in key order
     CHUNK = 3  # a chunk; its name is BLAKE3 of the payload. In the order of the names
     LOST = 4  # the name of a chunk that could not be read, and why: 32 bytes, then text
     END = 5  # the last frame: a msgpack map, see BackupTrailer

@@ -40,14 +40,14 @@ from aspenfs.features.topics.core import rows as topic_rows
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import NodeIdentity
-from aspenfs.kv import commands, history, journal
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.state import nothing_changed
-from aspenfs.kv.types import Operation, delete, prefix_end, put
 from aspenfs.limits import MIB, TXN_OPS_MAX
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import commands, history, journal
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.state import nothing_changed
+from aspenfs.state_machine.types import Operation, delete, prefix_end, put
 
 PROPOSAL_HEADER_BYTES: Final = 16  # node id and number, before the command
 _FLUSH_BYTES: Final = 16 * MIB  # in the overlay

@@ -31,9 +31,9 @@ from aspenfs.cluster.wal.log import Wal
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import CLUSTER_ID_BYTES, NodeIdentity
-from aspenfs.kv import records
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import records
 
 _ADVICE: Final = "restore a backup, or recover another node"
 

@@ -29,10 +29,10 @@ from aspenfs.features.snapshots.core import schedule
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import CLUSTER_ID_BYTES, NodeIdentity
-from aspenfs.kv.rows import Row
-from aspenfs.kv.types import prefix_end, put
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.types import prefix_end, put
 
 # What may lie in a directory that counts as empty: files of the command itself, and of mkfs.
 _IGNORED_NAMES: Final = frozenset(

@@ -16,9 +16,9 @@ from aspenfs.chunks.core.locations import needs_disks
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.errors import Corrupt
-from aspenfs.kv import records, rows
-from aspenfs.kv.rows import Row
 from aspenfs.limits import MIB
+from aspenfs.state_machine import records, rows
+from aspenfs.state_machine.rows import Row
 
 
 class Readable(Protocol):

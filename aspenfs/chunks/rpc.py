@@ -31,9 +31,9 @@ from aspenfs.control.keepalive import with_keepalive
 from aspenfs.host import identity
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv import levels
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 from aspenfs.seams import Entropy, PeerRequests
+from aspenfs.state_machine import levels
 
 log = logging.getLogger(__name__)
 

@@ -20,10 +20,10 @@ from aspenfs.console.options import json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
 from aspenfs.daemon.state_lock import is_serving
-from aspenfs.features.exports.core import credentials
-from aspenfs.features.exports.core.credentials import ClientCredentials, ClientLogin
-from aspenfs.features.exports.core.protocol import METHODS
-from aspenfs.features.exports.service import credentials_file, dial
+from aspenfs.features.client_mounts.core import credentials
+from aspenfs.features.client_mounts.core.credentials import ClientCredentials, ClientLogin
+from aspenfs.features.client_mounts.core.protocol import METHODS
+from aspenfs.features.client_mounts.service import credentials_file, dial
 from aspenfs.fuse import mounts
 from aspenfs.host import user_files
 from aspenfs.host.paths import StateDirectory, credentials_directory

@@ -36,7 +36,7 @@ from aspenfs.daemon.mount_options import (
     state_directory_from_options,
 )
 from aspenfs.daemon.state_lock import ENDING_S, StateLock, holder_pid, is_dying
-from aspenfs.features.exports.service import credentials_file
+from aspenfs.features.client_mounts.service import credentials_file
 from aspenfs.fuse import mounts
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk

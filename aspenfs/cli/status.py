@@ -28,7 +28,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
-from aspenfs.features.exports.core.export import paths_text
+from aspenfs.features.client_mounts.core.export import paths_text
 from aspenfs.fuse import mounts
 from aspenfs.host import installation_guard, installed
 from aspenfs.host.display import loss_text

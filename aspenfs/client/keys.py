@@ -6,7 +6,7 @@ from typing import Any, Final, Literal, NamedTuple, NewType
 
 from aspenfs import errors
 from aspenfs.client.connection import TRANSIENT, ControlClient, ControlResponse, KeyRecord, record
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 
 _RETRY_S: Final = 0.2
 

@@ -26,9 +26,9 @@ from aspenfs.cluster.peers.tickets import TicketRow
 from aspenfs.control.command import Call, Handler
 from aspenfs.errors import AspenError, InvalidArgument, NotSupported
 from aspenfs.host.identity import NodeIdentity
-from aspenfs.kv.store import Store
 from aspenfs.limits import PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.store import Store
 
 log = logging.getLogger(__name__)
 

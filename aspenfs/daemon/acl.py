@@ -21,11 +21,11 @@ import trio
 from aspenfs import errors
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv.levels import CLUSTER_ACL
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import absent, put
 from aspenfs.limits import ACL_ANSWERS_S
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine.levels import CLUSTER_ACL
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import absent, put
 
 log = logging.getLogger(__name__)
 

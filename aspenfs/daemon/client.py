@@ -26,12 +26,12 @@ from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.value_host import value_host
-from aspenfs.features.exports.core.export import SNAPSHOTS, TREES, Export
-from aspenfs.features.exports.core.protocol import SLOW
-from aspenfs.features.exports.service.link import WAIT_S, MemberLink
-from aspenfs.features.exports.tree.remote import RemoteExport
-from aspenfs.features.exports.tree.snapshots import RemoteSnapshots
-from aspenfs.features.exports.tree.tree import RemoteTree
+from aspenfs.features.client_mounts.core.export import SNAPSHOTS, TREES, Export
+from aspenfs.features.client_mounts.core.protocol import SLOW
+from aspenfs.features.client_mounts.service.link import WAIT_S, MemberLink
+from aspenfs.features.client_mounts.tree.remote import RemoteExport
+from aspenfs.features.client_mounts.tree.snapshots import RemoteSnapshots
+from aspenfs.features.client_mounts.tree.tree import RemoteTree
 from aspenfs.fuse import handshake, tap
 from aspenfs.fuse.extra_requests import ExtraRequests
 from aspenfs.fuse.locks import lock_calls

@@ -34,7 +34,7 @@ from aspenfs.host import identity, installed
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.levels import CLUSTER_ACL
+from aspenfs.state_machine.levels import CLUSTER_ACL
 
 
 class ClusterParts:

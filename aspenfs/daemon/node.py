@@ -47,10 +47,10 @@ from aspenfs.daemon.trees import Trees
 from aspenfs.daemon.users_socket import UsersSocket, mount_view
 from aspenfs.daemon.value_host import value_host
 from aspenfs.features import records
+from aspenfs.features.cluster_status.tree.tree import metrics as metrics_text
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.resources import Resources
-from aspenfs.features.status.tree.tree import metrics as metrics_text
 from aspenfs.fuse import handshake, tap
 from aspenfs.fuse.extra_requests import ExtraRequests
 from aspenfs.fuse.handshake import Handshake

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.watch import Signal
 
 log = logging.getLogger(__name__)
 

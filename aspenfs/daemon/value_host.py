@@ -8,8 +8,8 @@ import trio
 from aspenfs.daemon.tasks import BackgroundTasks
 from aspenfs.fuse import handshake, mounts, tap
 from aspenfs.host.system import SystemClock
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import put
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import put
 from aspenfs.vfs.values.host import ValueHost
 
 if TYPE_CHECKING:

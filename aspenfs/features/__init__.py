@@ -21,9 +21,9 @@ MODULES: Final = (
     "aspenfs.features.site.feature",
     "aspenfs.features.forge.feature",
     "aspenfs.features.snapshots.feature",
-    "aspenfs.features.exports.feature",
+    "aspenfs.features.client_mounts.feature",
     "aspenfs.features.topics.feature",
-    "aspenfs.features.status.feature",
+    "aspenfs.features.cluster_status.feature",
     "aspenfs.features.hooks.feature",
     "aspenfs.features.etcd.feature",
 )

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from aspenfs.kv.types import Operation, Record
+from aspenfs.state_machine.types import Operation, Record
 
 ChunksOf = Callable[[bytes, Record], Iterable[bytes]]  # the digests that a row names
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay qui
     from aspenfs.features.options import MountOption
     from aspenfs.features.resources import Resources
     from aspenfs.host.problem import ClusterProblem
-    from aspenfs.kv.state import Scannable
+    from aspenfs.state_machine.state import Scannable
     from aspenfs.vfs.tree import Tree
 
 
@@ -100,3 +100,7 @@ class Feature:
     events: Callable[[Resources, Any], EventDecoder] | None = None
     figures: Callable[[Any], Mapping[str, int]] | None = None
     metric_prefix: str = ""
+
+    def __post_init__(self) -> None:
+        renamed = {"status": "cluster_status", "exports": "client_mounts"}  # since release 0.3.0
+        object.__setattr__(self, "requires", tuple(renamed.get(name, name) for name in self.requires))

@@ -9,8 +9,8 @@ from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.host.local_user import MountView
-from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks, Succession
+from aspenfs.state_machine.store import Store
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tasks import Tasks
@@ -36,7 +36,7 @@ class Resources:
     chunks: RefcountedChunks
     volume: Any  # the `Volume`, for files/ itself and for trees written for 0.2.0
     clock: Clock
-    status: Callable[[], Mapping[str, Any]]  # see status/tree/tree.py
+    status: Callable[[], Mapping[str, Any]]  # see features/cluster_status/tree/tree.py
     usage: Callable[[], Usage]  # of the disk under the state directory
     directory: Path  # of the state: for a feature that keeps files of this node alone
     mount: Mount = field(default_factory=Mount)  # what the kernel has cached of the tree, and how to drop it

@@ -9,11 +9,11 @@ from typing import Any
 
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.errors import AspenError, NoSpace
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
 
 Done = Callable[[object], object]
 Look = Callable[[Engine], Any]

@@ -11,7 +11,6 @@ from typing import Any
 from aspenfs.cluster.raft.messages import Message
 from aspenfs.cluster.raft.types import Configuration, Entry, Role
 from aspenfs.errors import Corrupt, NoSpace, StorageError
-from aspenfs.kv.types import Event
 from aspenfs.sim.consistency.revisions import LogChange
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Invariants, Violation
@@ -21,6 +20,7 @@ from aspenfs.sim.network import SimNetwork
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, RandomStreams, SimScheduler
 from aspenfs.sim.world import SimSettings
+from aspenfs.state_machine.types import Event
 
 Sink = Callable[[str], object]
 

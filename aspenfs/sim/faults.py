@@ -26,9 +26,6 @@ from aspenfs.cluster.raft.configuration_changes import (
 )
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.wal.recovery import recover
-from aspenfs.kv import levels, snapshots
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.types import prefix_end
 from aspenfs.sim import network
 from aspenfs.sim.clock import DRIFT_PPM_MAX
 from aspenfs.sim.cluster import SimCluster
@@ -38,6 +35,9 @@ from aspenfs.sim.machine import SimMachine
 from aspenfs.sim.process import CLUSTER_ID, SimProcess
 from aspenfs.sim.releases import SimReleases
 from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, log_uniform
+from aspenfs.state_machine import levels, snapshots
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.types import prefix_end
 
 KINDS: Final = (
     "crash", "crash_in_effect", "crash_in_disk", "blackout", "pause", "partition", "slow", "lossy", "reset",

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.raft.types import Configuration, Entry, EntryKind, HardState, Role
-from aspenfs.kv import records
-from aspenfs.kv.state import Effect, State
-from aspenfs.kv.types import Record
 from aspenfs.limits import ELECTION_TICKS, TICK_MS
 from aspenfs.sim.scheduler import MS
+from aspenfs.state_machine import records
+from aspenfs.state_machine.state import Effect, State
+from aspenfs.state_machine.types import Record
 
 # After one of these messages a node grants no vote for STICKY_NS, by its own clock; one tick may be cut
 # short.

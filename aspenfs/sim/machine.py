@@ -5,12 +5,12 @@ The process is in `process.py`; `cluster.py` starts and ends it, and `faults.py`
 
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.wal.recovery import SPARE
-from aspenfs.kv import levels
 from aspenfs.sim.clock import DRIFT_PPM_MAX, SimClock
 from aspenfs.sim.disk import SimDisk
 from aspenfs.sim.scheduler import SECOND, RandomStreams, SimScheduler
 from aspenfs.sim.state import SimState, meta_of
 from aspenfs.sim.threads import SyncThread
+from aspenfs.state_machine import levels
 
 
 class SimMachine:

@@ -26,10 +26,6 @@ from aspenfs.cluster.wal.log import Wal
 from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.errors import AspenError, Corrupt, StorageError
 from aspenfs.features.files.core.schema import SCHEMA
-from aspenfs.kv import commands, levels
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.state import Effect
-from aspenfs.kv.types import Event
 from aspenfs.limits import TICK_MS
 from aspenfs.sim.clock_exchange import ClockExchange
 from aspenfs.sim.disk import SimulatedCrash
@@ -39,6 +35,10 @@ from aspenfs.sim.scheduler import MS, ScheduledEvent
 from aspenfs.sim.state import StateImage, configuration_of, term_of
 from aspenfs.sim.threads import SimSignal, SimTask
 from aspenfs.sim.world import SimWorld
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.state import Effect
+from aspenfs.state_machine.types import Event
 
 CLUSTER_ID: Final = bytes(range(16))
 _IDLE_TICK_NS: Final = 250 * MS  # of a node alone, as `cluster/consensus/driver.py`

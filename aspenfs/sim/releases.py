@@ -10,11 +10,11 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, MemberChange
-from aspenfs.kv import levels
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.machine import SimMachine
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import SECOND
+from aspenfs.state_machine import levels
 
 _OLD: Final = 0.6  # of the machines, at first
 

@@ -33,13 +33,6 @@ from aspenfs.features.files.core.locks.delegations import LockDelegations
 from aspenfs.features.files.core.locks.ports import DONE
 from aspenfs.features.files.core.locks.tables import LockTables
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
-from aspenfs.kv import dedup, levels, snapshots
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.speculative.writers import WriterRow
-from aspenfs.kv.state import Outcome, State
-from aspenfs.kv.types import Event
-from aspenfs.kv.watch import WatchHub
 from aspenfs.limits import READ_LEASE_MS
 from aspenfs.sim import machine
 from aspenfs.sim.faults import FaultMix
@@ -51,6 +44,13 @@ from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix
 from aspenfs.sim.workloads.key_value import KvMix
 from aspenfs.sim.workloads.locks import LockMix
+from aspenfs.state_machine import dedup, levels, snapshots
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.speculative.writers import WriterRow
+from aspenfs.state_machine.state import Outcome, State
+from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.watch import WatchHub
 
 Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there meanwhile)
 

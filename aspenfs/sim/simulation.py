@@ -13,7 +13,6 @@ from typing import Any, Final
 from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.replica import Replica
 from aspenfs.cluster.raft.types import RaftLimits
-from aspenfs.kv import levels, types
 from aspenfs.limits import ELECTION_TICKS, KIB, TICK_MS
 from aspenfs.sim import client_requests
 from aspenfs.sim.cluster import SimCluster, Sink
@@ -29,6 +28,7 @@ from aspenfs.sim.workloads.locks import LockMix, LockWorkload
 from aspenfs.sim.workloads.snapshots import SnapshotWorkload
 from aspenfs.sim.workloads.topics import TopicWorkload
 from aspenfs.sim.world import SimSettings
+from aspenfs.state_machine import levels, types
 
 LEADER_WITHIN_NS: Final = 10 * ELECTION_TICKS * TICK_MS * MS
 ANSWERED_WITHIN_NS: Final = 90 * SECOND  # all that clients have begun, retries included

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from aspenfs.cluster.consensus.driver import decode_configuration, encode_configuration
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.state import Effect
-from aspenfs.kv.types import Record
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.state import Effect
+from aspenfs.state_machine.types import Record
 
 
 class StateImage:

@@ -79,7 +79,9 @@ class SyncThread:
 
 
 class SimSignal:
-    """A one-shot event that a `SimTask` can await. It implements the event protocol of `kv/watch.py`."""
+    """A one-shot event that a `SimTask` can await. It implements the event protocol of
+    `state_machine/watch.py`.
+    """
 
     __slots__ = ("_is_set", "_waiting")
 

@@ -10,12 +10,12 @@ from typing import Protocol
 from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.replica import Replica
 from aspenfs.cluster.raft.types import Entry
-from aspenfs.kv.types import Event
 from aspenfs.limits import KIB
 from aspenfs.sim.invariants import Invariants
 from aspenfs.sim.machine import SimMachine
 from aspenfs.sim.network import LinkQuality, SimNetwork
 from aspenfs.sim.scheduler import MS, SimScheduler
+from aspenfs.state_machine.types import Event
 
 
 @dataclass(frozen=True, slots=True)

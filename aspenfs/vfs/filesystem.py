@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.kv.types import Event
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.fronts import Front

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.watch import Signal
 
 
 class Tasks(Protocol):

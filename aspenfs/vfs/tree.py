@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
-from aspenfs.kv.types import Event
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 
 

@@ -1,7 +1,8 @@
 """The address of `-o metrics=`, which serves the file `cluster/metrics` to Prometheus without a token.
 
 It listens only on loopback, because the metrics reveal names and sizes. In return it answers also while the
-node is sealed or has no quorum. Other hosts scrape /api/v1/metrics (`features/status/web/metrics.py`).
+node is sealed or has no quorum. Other hosts scrape /api/v1/metrics
+(`features/cluster_status/web/metrics.py`).
 """
 
 from collections.abc import Callable

@@ -10,9 +10,9 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.rows import Row
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from tests.support.kv.subject import FakeClock
+from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
+from tests.support.state_machine.subject import FakeClock
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "backup-v1.aspen"
 INDEX, ROWS = 14, 27

@@ -17,9 +17,9 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import ConsumerGroup, Lane
 from aspenfs.features.topics.core.model import GroupSettings
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv import journal
-from aspenfs.kv.types import put
-from tests.support.kv.subject import FakeClock
+from aspenfs.state_machine import journal
+from aspenfs.state_machine.types import put
+from tests.support.state_machine.subject import FakeClock
 
 FAR = 1 << 39  # more than a lost cluster has made
 

@@ -16,10 +16,10 @@ from aspenfs.backup.verification import BackupProgress, read
 from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.control.command import Call
-from aspenfs.kv import rows
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.types import put
 from aspenfs.limits import TRANSFER_AGE_MAX_S
+from aspenfs.state_machine import rows
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.types import put
 from tests.support.backup.backed_up import (
     FILES,
     applied,

@@ -21,15 +21,15 @@ from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv import commands, levels
-from aspenfs.kv.commands import Command
-from aspenfs.kv.types import put
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.types import put
 from tests.support.backup.backed_up import FILES, OTHER_NODE, read_file
 from tests.support.backup.survivor import HARD_STATE, LOGGED, a_survivor
 from tests.support.cluster.killed import killed_at
 from tests.support.cluster.node_on_disk import Node
-from tests.support.kv.subject import FakeClock
 from tests.support.sizes import long_only
+from tests.support.state_machine.subject import FakeClock
 
 SEGMENT_BYTES = 1 << 16
 

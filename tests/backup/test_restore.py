@@ -22,9 +22,9 @@ from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv import levels
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.types import put
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.types import put
 from tests.support.backup.backed_up import (
     FILES,
     LATER_NS,
@@ -39,7 +39,7 @@ from tests.support.backup.backed_up import (
 )
 from tests.support.cluster.killed import killed_at
 from tests.support.cluster.node_on_disk import Node
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 
 @pytest.fixture(scope="module")

@@ -19,9 +19,9 @@ from aspenfs.backup.format import (
 from aspenfs.backup.verification import BackupVerifier, read
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.errors import Corrupt
-from aspenfs.kv import levels, records, rows
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import BACKUP_FRAME_BYTES_MAX
+from aspenfs.state_machine import levels, records, rows
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.backup.backed_up import FILES, a_backup
 
 

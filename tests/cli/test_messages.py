@@ -16,7 +16,7 @@ from aspenfs.client.connection import KeyEvent
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.kv.cli import lock, watch
 from aspenfs.host import identity
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.cli.inputs import TICKET
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 from tests.support.control.controlled import Daemon, short_directory

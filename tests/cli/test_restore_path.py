@@ -15,7 +15,7 @@ from aspenfs.chunks.core.locations import LOCATION, LOCATION_AT
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cli.aspen import aspen
 from aspenfs.features.files.core import layout
-from aspenfs.kv.types import merge, patch, put, set_attributes
+from aspenfs.state_machine.types import merge, patch, put, set_attributes
 from tests.support.backup.backed_up import FILES, backup_of, damage, on_a_node, taken
 from tests.support.files.volumes import CALLER
 from tests.support.trees.subject import Mounted

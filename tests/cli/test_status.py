@@ -23,7 +23,7 @@ from aspenfs.host import identity, installed
 from aspenfs.host.installation_guard import Installation
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.types import Record
+from aspenfs.state_machine.types import Record
 from tests.support.control.controlled import Daemon, short_directory
 
 HEALTHY, NOT_HEALTHY, NOT_RUNNING = 0, 1, 4

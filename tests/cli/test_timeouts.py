@@ -15,9 +15,9 @@ from aspenfs.client import locks
 from aspenfs.client.connection import ControlClient
 from aspenfs.control import notices, protocol
 from aspenfs.control.command import Call
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import put
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 from tests.support.control.scripted import HELLO, failed, scripted

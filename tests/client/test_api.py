@@ -11,7 +11,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client import Client, If, Op, connection, locks
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
 
 

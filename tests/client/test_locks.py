@@ -8,7 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.client import locks
 from aspenfs.console.options import GlobalOptions
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
 
 TTL_S = 3600

@@ -8,8 +8,8 @@ import trio
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.rename import rename
-from aspenfs.kv.speculative.writes import EpochEnd
 from aspenfs.limits import TAKE_QUIET_MS
+from aspenfs.state_machine.speculative.writes import EpochEnd
 from tests.support.coherence.hosts import Host, Hosts
 
 QUIET_S = TAKE_QUIET_MS / 1000 + 0.1

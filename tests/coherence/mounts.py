@@ -3,8 +3,8 @@
 import os
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from aspenfs.features.status.tree.tree import ClusterTree
-from aspenfs.kv.types import Event
+from aspenfs.features.cluster_status.tree.tree import ClusterTree
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.coherence import OPEN, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE

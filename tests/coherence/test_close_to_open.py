@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STRICT, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from tests.coherence.kernel import Kernel

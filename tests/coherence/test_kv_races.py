@@ -8,7 +8,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.types import Event
 from tests.support.coherence.hosts import POLL_S, Hosts, HostStore, run, together
 from tests.support.files.volumes import CALLER
 from tests.support.trees.subject import Mounted, whole

@@ -12,7 +12,7 @@ from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.files.core.locks.ports import RECALL_LOCKS
 from aspenfs.features.files.service.lock_status import LockStatus
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.levels import LOCK_DELEGATIONS
+from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from tests.support.coherence.hosts import POLL_S, run, together
 from tests.support.coherence.locks import (
     CUT_OFF_S,

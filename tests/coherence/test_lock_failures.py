@@ -11,8 +11,8 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.locks import rows as lock_rows
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.types import put
 from aspenfs.limits import LOCKS_MAX
+from aspenfs.state_machine.types import put
 from aspenfs.vfs.lock_table import Lock
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, with_hosts
 from tests.support.coherence.locks import (

@@ -9,8 +9,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.limits import SESSION_TTL_MS
+from aspenfs.state_machine.levels import SHARED_LOCKS
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
 from tests.support.coherence.locks import CUT_OFF_S, lock, tries
 from tests.support.files.volumes import CALLER

@@ -7,8 +7,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.kv.types import absent, put
 from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_TTL_MS
+from aspenfs.state_machine.types import absent, put
 from aspenfs.vfs.tree import OpenFile
 from tests.coherence.orphans import DATA, LONG_S, SEEDS, inodes, left_over
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts

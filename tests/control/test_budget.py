@@ -11,9 +11,9 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from aspenfs.control import protocol, server
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_REQUESTS_MAX, CONTROL_STALL_SECONDS, CONTROL_UNREAD_BYTES_MAX, MIB
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import put
 from tests.support.control.controlled import CLIENT, short_directory
 from tests.support.control.ends import Client
 

@@ -25,8 +25,6 @@ from aspenfs.control.command import Call, Command
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.host import free_memory
 from aspenfs.host.system import SystemClock
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import TxnResult
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_FRAME_BYTES_MAX,
@@ -35,6 +33,8 @@ from aspenfs.limits import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import TxnResult
 from tests.support.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 from tests.support.sizes import sized
 

@@ -16,8 +16,8 @@ from aspenfs.control.command import ItemSubscription
 from aspenfs.control.fast_path import FastPathRequests
 from aspenfs.control.outbox import ControlOutbox
 from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
-from aspenfs.kv.types import delete_range, put
 from aspenfs.limits import CONTROL_PAGE_BYTES, KIB
+from aspenfs.state_machine.types import delete_range, put
 from tests.support.control.controlled import Daemon, Raw, short_directory
 from tests.support.control.ends import Numbers
 

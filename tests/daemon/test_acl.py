@@ -9,10 +9,10 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.mount_options import parse_mount
-from aspenfs.kv.levels import CLUSTER_ACL
-from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import ACL_ANSWERS_S
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.levels import CLUSTER_ACL
+from aspenfs.state_machine.memory_store import MemoryStore
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 OPTIONS = parse_mount("demo", "/mnt/aspen", [], environ={}, uid=0)
 

@@ -13,8 +13,8 @@ from tests.support.events.event_world import types_of
 from tests.support.files.volumes import Setup, run
 from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import ANN, Team, in_team
-from tests.support.kv.subject import FakeClock
 from tests.support.secrets.cores import Secrets
+from tests.support.state_machine.subject import FakeClock
 
 
 @in_trio

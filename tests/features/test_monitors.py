@@ -18,12 +18,12 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.service.monitor import TopicsMonitor
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import put
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import put
 from tests.support.cluster.member_store import Member
 from tests.support.forge.hosted import in_trio
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.secrets.cores import Secrets
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.topics.lone_node import Node, alone
 
 

@@ -8,7 +8,7 @@ import pytest
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
 from aspenfs.host import identity
 from aspenfs.limits import PEER_PREVIOUS_NONCES_MAX
-from tests.support.kv.subject import FakeEntropy
+from tests.support.state_machine.subject import FakeEntropy
 
 
 def test_what_was_created_is_read_back(tmp_path: Path) -> None:

@@ -2,9 +2,9 @@
 
 from hypothesis import strategies as st
 
-from aspenfs.kv import commands, levels
-from aspenfs.kv.commands import Command
-from aspenfs.kv.types import (
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.types import (
     absent,
     add,
     append,

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
-from aspenfs.kv import types
-from aspenfs.kv.types import Compare, Operation
+from aspenfs.state_machine import types
+from aspenfs.state_machine.types import Compare, Operation
 
 # key -> [value, create revision, mod revision, version, lease, ordinal, attributes]
 Rows = dict[bytes, list[Any]]

@@ -10,13 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.kv import keys as internal
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Record
+from aspenfs.state_machine import keys as internal
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import Record
 from tests.properties.kv_commands import KEYS, transactions
 from tests.properties.kv_model import Model, Refused, Rows
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.sizes import sized
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 LEASES = (1, 2)  # 3 is asked for and unknown
 

@@ -6,10 +6,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.overlay import Overlay
-from aspenfs.kv.state import Effect
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.overlay import Overlay
+from aspenfs.state_machine.state import Effect
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.sizes import sized
 
 keys = st.binary(max_size=2).map(lambda key: b"k" + key.translate(bytes(n % 3 for n in range(256))))

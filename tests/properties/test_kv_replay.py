@@ -12,16 +12,16 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.kv import commands
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.types import Record
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.types import Record
 from tests.properties.kv_commands import log_commands
-from tests.support.kv.replay import replayed, write_log
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.sizes import sized
+from tests.support.state_machine.replay import replayed, write_log
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 ROOT = Path(__file__).parents[2]
 
@@ -43,7 +43,7 @@ def _state_by_engine(log: Sequence[bytes], batches: random.Random) -> MemoryStat
 
 def _hash_elsewhere(log: Path, seed: str) -> str:
     environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", "tests.support.kv.replay", str(log)]
+    command = [sys.executable, "-m", "tests.support.state_machine.replay", str(log)]
     done = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True, check=True)
     return done.stdout.strip()
 

@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs.features.kv.tree.paths import key_of, path_of
-from aspenfs.kv.types import delete, put
 from aspenfs.limits import KEY_BYTES_MAX
+from aspenfs.state_machine.types import delete, put
 from tests.properties.kv_keys import keys
 from tests.support.sizes import sized
 from tests.support.trees.subject import KVSetup, Mounted, run

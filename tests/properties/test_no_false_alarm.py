@@ -15,7 +15,7 @@ from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.wal import log
 from aspenfs.host.disk import RealDisk
-from aspenfs.kv.types import delete_range, put
+from aspenfs.state_machine.types import delete_range, put
 from tests.support.backup.backed_up import applied, read_file, write_file
 from tests.support.cluster.compared import compared_cluster
 from tests.support.cluster.node_on_disk import Node

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.sizes import sized
 
 # Few letters and lengths around the multiples of CHUNK, so that keys share chunks, end where a

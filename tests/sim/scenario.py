@@ -6,16 +6,16 @@ from typing import Any
 
 from aspenfs.cluster.raft.types import Role
 from aspenfs.errors import AspenError
-from aspenfs.kv import types
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import MIB
 from aspenfs.sim import client_requests, network
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, RandomStreams
 from aspenfs.sim.world import SimSettings
+from aspenfs.state_machine import types
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
 WITHIN_MS = 20_000
 

@@ -8,8 +8,6 @@ import trio
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants
-from aspenfs.kv import levels
-from aspenfs.kv.types import put
 from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.sabotage import first_free_number
@@ -17,6 +15,8 @@ from aspenfs.sim.scheduler import SECOND, RandomStreams
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix, FileWorkload
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import put
 from tests.sim.scenario import Answer, Scenario
 from tests.support.sizes import sized
 

@@ -1,7 +1,7 @@
 """Failures that other systems had, each with the test that we owe it (named after where it was found).
 
 Here are those that a cluster in virtual time can show. Those about one part are beside that part: the core in
-tests/cluster/raft/, watches and compaction in tests/kv/, log, state and state transfers on disk in
+tests/cluster/raft/, watches and compaction in tests/state_machine/, log, state and state transfers on disk in
 tests/runtime/.
 """
 
@@ -17,8 +17,6 @@ from aspenfs.cluster.raft.configuration_changes import ChangeKind, Configuration
 from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.replica import Replica
 from aspenfs.cluster.raft.types import RaftLimits, Role
-from aspenfs.kv import types
-from aspenfs.kv.types import Batch, TxnResult
 from aspenfs.limits import ELECTION_TICKS, TICK_MS, WATCH_BUFFER_BATCHES
 from aspenfs.sim import client_requests, network
 from aspenfs.sim.consistency.revisions import LogChange, WatchRecord, check_resumed
@@ -27,6 +25,8 @@ from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.threads import SimTask
+from aspenfs.state_machine import types
+from aspenfs.state_machine.types import Batch, TxnResult
 from tests.sim.scenario import NO_QUORUM, Answer, Scenario, value
 from tests.support.sizes import sized
 

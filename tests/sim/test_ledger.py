@@ -5,9 +5,9 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs.features.files.core import layout
-from aspenfs.kv.types import NO_ATTRIBUTES, Event, Record
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.workloads.delegation_checks import AcceptedTxnRecord, DelegationChecker
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Event, Record
 
 KEY, UNMARKED = layout.inode_key(7), Record(bytes(256), 1, 1, 1, 0, 0, NO_ATTRIBUTES)
 

@@ -9,9 +9,9 @@ from aspenfs import errors
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.kv import levels, types
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Violation
+from aspenfs.state_machine import levels, types
 from tests.sim.scenario import Scenario
 
 

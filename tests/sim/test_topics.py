@@ -10,13 +10,13 @@ from aspenfs.events.core import journal_reader
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.features.topics.core import retention
 from aspenfs.features.topics.core.api import Topics
-from aspenfs.kv import levels
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.workloads.journal import JournalWorkload
 from aspenfs.sim.workloads.services import SimClientTasks
 from aspenfs.sim.workloads.topics import TopicWorkload
+from aspenfs.state_machine import levels
 from tests.sim.scenario import Scenario
 from tests.support.sizes import long_only, sized
 

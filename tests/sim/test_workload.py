@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.kv.watch import Watcher
 from aspenfs.sim import client_requests
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.key_value import KvMix, KvWorkload
+from aspenfs.state_machine.watch import Watcher
 from tests.sim.scenario import Scenario
 
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.sim import network
 from aspenfs.sim.clock import SimClock
 from aspenfs.sim.disk import SimDisk, SimFile, SimulatedCrash
@@ -14,6 +13,7 @@ from aspenfs.sim.network import LinkQuality, SimNetwork
 from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, SimScheduler, log_uniform
 from aspenfs.sim.state import SimState
 from aspenfs.sim.threads import SimSignal, SimTask, SyncThread
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
 # --- time and chance ---
 

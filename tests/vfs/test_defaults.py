@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.cluster_status.tree.tree import ClusterTree
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.features.status.tree.tree import ClusterTree
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE

@@ -14,8 +14,8 @@ from aspenfs.features.files.core.trash.restore import Restoration
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.host.system import SystemClock
-from aspenfs.kv.types import Event, put
 from aspenfs.limits import ABSENT_NAMES_MAX
+from aspenfs.state_machine.types import Event, put
 from aspenfs.vfs.coherence import UNCACHED, Coherence, SingleNodeReads
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE

@@ -22,8 +22,8 @@ from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.cluster.peers.credentials import load
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.host.disk import RealDisk
-from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.cluster.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials
 from tests.support.mount.networks import free_port
 from tests.support.waiting import until

@@ -24,10 +24,10 @@ import trio
 from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.daemon.cache_expiry import TICK_S
-from aspenfs.features.exports.core import credentials
-from aspenfs.features.exports.core.export import Export
-from aspenfs.features.exports.core.protocol import FRAME_BYTES_MAX, Attach
-from aspenfs.features.exports.service import dial
+from aspenfs.features.client_mounts.core import credentials
+from aspenfs.features.client_mounts.core.export import Export
+from aspenfs.features.client_mounts.core.protocol import FRAME_BYTES_MAX, Attach
+from aspenfs.features.client_mounts.service import dial
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import free_port

@@ -24,7 +24,7 @@ from aspenfs.features.secrets.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.storage import SealedStorage
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 from tools.harness.figures import report
 
 QUICK = "--seconds 0.01 --certificates 100"

@@ -19,8 +19,8 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.transfer.client import StateTransferClient
 from aspenfs.cluster.transfer.server import StateTransferServer, digest_of_state
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import MIB
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.cluster.transfer_wire import Wire
 from tools.harness.figures import print_table, print_values, save
 from tools.harness.fixtures import scratch

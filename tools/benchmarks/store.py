@@ -14,7 +14,7 @@ import trio
 
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.types import absent, add, exists, merge, patch, put
+from aspenfs.state_machine.types import absent, add, exists, merge, patch, put
 from tools.harness.figures import memory_mib, print_values, save
 from tools.harness.fixtures import scratch
 

@@ -72,7 +72,7 @@ def run(arguments: argparse.Namespace) -> int:
         chosen = [name for name in chosen if name not in NEED_KEEPER]
         if not chosen:
             parser.error("that release has no keeper; choose other episodes")
-    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/kv/snapshots.py").exists():
+    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/state_machine/snapshots.py").exists():
         chosen = [name for name in chosen if name != SNAPSHOT]
         if not chosen:
             parser.error("that release has no snapshots; choose other episodes")

@@ -10,8 +10,8 @@ from aspenfs.chunks.bucket import logins, ownership
 from aspenfs.chunks.bucket.port import Bucket, BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.settings import KEY, BucketPlace, ChunkSettings, Upload, read
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event
 
 Opener = Callable[[BucketPlace], Bucket]
 

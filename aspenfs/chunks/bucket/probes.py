@@ -12,9 +12,9 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.bucket.buckets import Buckets
-from aspenfs.kv.store import Store
 from aspenfs.limits import BUCKET_PROBE_S, BUCKET_RETRY_WINDOW_S
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine.store import Store
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,16 @@ from typing import Final, Literal
 import msgpack
 
 from aspenfs.chunks.bucket.port import BucketAddress
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Operation, RowLookup, absent, compare_mod_revision, put
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    RowLookup,
+    absent,
+    compare_mod_revision,
+    put,
+)
 
 KEY: Final = b"c/chunks"
 COPY: Final = b"o/s"  # a second copy, usually on another page: losing the keys loses all objects

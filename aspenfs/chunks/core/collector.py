@@ -9,7 +9,7 @@ from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, I64
-from aspenfs.kv.types import EQUAL, compare_value, delete, prefix_end
+from aspenfs.state_machine.types import EQUAL, compare_value, delete, prefix_end
 
 
 class ChunkCollector:

@@ -6,7 +6,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.store import Store
 
 CANDIDATES_MAX: Final = 50_000  # digests in memory, some 150 bytes each
 

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, named_digests
-from aspenfs.kv.commands import Command
-from aspenfs.kv.types import Record
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.types import Record
 
 LOCATION_AT: Final = 8
 LOCATION: Final = struct.Struct("<16sQII")

@@ -11,8 +11,8 @@ from aspenfs.chunks.core import references
 from aspenfs.chunks.core.backends import LocalChunks, NoReplicas, Replicas
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.core.references import References
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation, TxnResult
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
 
 async def no_pause() -> None:

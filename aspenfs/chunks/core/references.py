@@ -9,9 +9,9 @@ the chunk. So such a transaction compares that the count is above 0 (docs/dev/de
 from collections.abc import Sequence
 
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, named_by
-from aspenfs.kv.commands import TXN, Command
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.state_machine.commands import TXN, Command
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     FIELD,
     GREATER,
     Compare,

@@ -11,8 +11,8 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from aspenfs.kv.commands import Command, operations_of
-from aspenfs.kv.types import ADD, MERGE, PUT, Edit, Operation
+from aspenfs.state_machine.commands import Command, operations_of
+from aspenfs.state_machine.types import ADD, MERGE, PUT, Edit, Operation
 
 CHUNK_PREFIX: Final = b"f/b"
 EXTENT_PREFIX: Final = b"f/e"

@@ -18,9 +18,9 @@ from aspenfs.chunks.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, ObjectCatalo
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.kv.types import Record
 from aspenfs.limits import OBJECT_BYTES, OBJECT_QUEUE_MAX
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine.types import Record
 
 QUEUED: Final = "objects.queued"  # [digest, ...]; the answer: bytes, one for each: 1 if that node uploads it
 ADOPT_AFTER_S: Final = 5.0

@@ -19,8 +19,10 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import format as fmt
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.rows import ID_BYTES, TAG_BYTES, Manifest
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.limits import OBJECT_CHUNKS_MAX, SMALL_CHUNK_BYTES
+from aspenfs.seams import Entropy
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Record,
@@ -30,8 +32,6 @@ from aspenfs.kv.types import (
     merge,
     prefix_end,
 )
-from aspenfs.limits import OBJECT_CHUNKS_MAX, SMALL_CHUNK_BYTES
-from aspenfs.seams import Entropy
 
 PAGE_ROWS: Final = 200  # read in one turn of the loop: some 1 ms
 PAGE_PAUSE_S: Final = 0.002

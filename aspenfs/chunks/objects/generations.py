@@ -11,8 +11,8 @@ from aspenfs import errors
 from aspenfs.chunks.core.rows import I64
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.catalog import ObjectCatalog
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import put
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import put
 
 NAME: Final = "generation"
 PERIOD_S: Final = 60.0

@@ -13,7 +13,7 @@ from aspenfs.chunks.objects import format as fmt
 from aspenfs.chunks.objects import generations, rows
 from aspenfs.chunks.objects.catalog import ObjectCatalog
 from aspenfs.chunks.objects.rows import Manifest
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 
 AGE_NS: Final = 600 * 10**9  # a younger object is probably about to be registered
 

@@ -10,8 +10,8 @@ from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.core.locations import LOCATION
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, I64
 from aspenfs.chunks.objects import rows
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import NO_ATTRIBUTES, Record, RowReader
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record, RowReader
 
 
 def rebuilt_rows(state: RowReader, revision: int) -> list[tuple[bytes, Record]]:

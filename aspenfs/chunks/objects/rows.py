@@ -18,8 +18,18 @@ from typing import Final, NamedTuple
 
 from aspenfs.chunks.core.locations import LOCATION, LOCATION_AT, Location
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Operation, Record, RowReader, add, delete, merge, patch, prefix_end, put
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import (
+    Operation,
+    Record,
+    RowReader,
+    add,
+    delete,
+    merge,
+    patch,
+    prefix_end,
+    put,
+)
 
 KEYSPACE: Final = b"o/"
 MANIFESTS: Final = b"o/o"

@@ -21,10 +21,10 @@ from aspenfs.chunks.objects.catalog import InThread, ObjectCatalog
 from aspenfs.chunks.objects.tier import BucketTier
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.host.periodic import repeat
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import put
 from aspenfs.limits import OBJECT_GRACE_S
 from aspenfs.seams import Clock, Entropy, PeerRequests
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import put
 from aspenfs.vfs.tree import Usage
 
 if TYPE_CHECKING:

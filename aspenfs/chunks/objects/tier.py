@@ -30,9 +30,9 @@ from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication.push import Recipients
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.host.periodic import repeat
-from aspenfs.kv.types import Event, cut, exists, merge
 from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
 from aspenfs.seams import Clock, PeerRequests
+from aspenfs.state_machine.types import Event, cut, exists, merge
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from aspenfs.chunks.core import references
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.pins import ChunkPins
-from aspenfs.kv.store import Store
 from aspenfs.limits import CHUNK_PIN_S
+from aspenfs.state_machine.store import Store
 
 logger = logging.getLogger(__name__)
 

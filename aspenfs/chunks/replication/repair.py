@@ -21,8 +21,8 @@ from aspenfs.chunks.core.locations import needs_disks
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.fetch import ChunkFetcher
-from aspenfs.kv.store import Store
 from aspenfs.limits import CHUNK_MISSING_MAX
+from aspenfs.state_machine.store import Store
 
 logger = logging.getLogger(__name__)
 

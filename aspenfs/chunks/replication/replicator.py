@@ -27,10 +27,10 @@ from aspenfs.chunks.replication.receive import ChunkReceiver
 from aspenfs.chunks.replication.repair import DELAY_S, ChunkRepair
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.errors import ClusterError, Corrupt, NoSpace, NotFound, Unavailable
-from aspenfs.kv.commands import Command
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Event
 from aspenfs.seams import Clock, PeerRequests
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event
 
 LACKS_TIMEOUT_S: Final = 5.0
 _BUSY_NS: Final = 10**9  # since somebody read or wrote

@@ -29,12 +29,12 @@ from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.cluster.wal.syncer import Syncer
-from aspenfs.kv import commands, levels
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.schema import RowSchema
-from aspenfs.kv.state import Outcome, nothing_changed
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.schema import RowSchema
+from aspenfs.state_machine.state import Outcome, nothing_changed
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 import trio
 
 from aspenfs import errors, limits
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.store import Store
 
 
 class MajorityProbe:

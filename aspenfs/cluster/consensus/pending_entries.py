@@ -1,7 +1,8 @@
 """Finds the inodes that unapplied log entries will change, so that reads of other inodes need not wait.
 
 An entry is decoded only once, when a read first meets it. Not here: which inodes a command changes
-(`kv/schema.py`), and the read lease that makes the local log complete (`cluster/raft/read_leases.py`).
+(`state_machine/schema.py`), and the read lease that makes the local log complete
+(`cluster/raft/read_leases.py`).
 """
 
 from collections.abc import Callable, Collection, Set
@@ -10,9 +11,9 @@ from typing import NamedTuple
 from aspenfs import errors
 from aspenfs.cluster.raft.messages import HEADER
 from aspenfs.cluster.raft.types import Entry, EntryKind
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.schema import RowSchema
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.schema import RowSchema
 
 
 class _Decoded(NamedTuple):

@@ -24,11 +24,11 @@ from aspenfs.cluster.peers.admission import NewMember
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.host.refusals import REMOVED, outdated
-from aspenfs.kv import levels
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Event, Operation, compare_mod_revision, put
 from aspenfs.limits import LEARNER_LAG_MAX, PROPOSAL_TIMEOUT_MS, TICK_MS
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Event, Operation, compare_mod_revision, put
 
 logger = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.tunnel import sockets as tunnel
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 
 _NS_PER_S: Final = 1_000_000_000
 _DAY_S: Final = 86_400

@@ -30,8 +30,8 @@ from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.identity import Incarnation
-from aspenfs.kv import levels
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
 
 logger = logging.getLogger(__name__)
 

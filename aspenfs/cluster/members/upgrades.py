@@ -1,6 +1,6 @@
 """Raises the cluster's feature level once all members support a higher one.
 
-Not here: what levels mean (`kv/levels.py`), refusing outdated nodes (`cluster/peers/network.py`,
+Not here: what levels mean (`state_machine/levels.py`), refusing outdated nodes (`cluster/peers/network.py`,
 `cluster/peers/admission.py`).
 
 A release stops at an entry or a state with a level that it does not support. So the leader proposes the entry
@@ -22,7 +22,7 @@ from aspenfs import errors
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 
 logger = logging.getLogger(__name__)
 

@@ -30,10 +30,6 @@ from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.errors import InvalidArgument, ProtocolError
 from aspenfs.host import identity
 from aspenfs.host.refusals import outdated
-from aspenfs.kv import levels
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation
 from aspenfs.limits import (
     JOIN_FAILURE_S,
     JOIN_FAILURES_MAX,
@@ -43,6 +39,10 @@ from aspenfs.limits import (
     PROPOSAL_TIMEOUT_MS,
 )
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Operation
 
 log = logging.getLogger(__name__)
 

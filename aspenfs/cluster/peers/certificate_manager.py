@@ -29,10 +29,10 @@ from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.errors import AccessDenied, AspenError, InvalidArgument, NotSupported
 from aspenfs.host import identity
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, absent, compare_mod_revision, put
 from aspenfs.limits import CA_CHECK_S, PROPOSAL_TIMEOUT_MS
 from aspenfs.seams import Clock
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, absent, compare_mod_revision, put
 
 log = logging.getLogger(__name__)
 

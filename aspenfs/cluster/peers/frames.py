@@ -17,7 +17,6 @@ from aspenfs import errors
 from aspenfs.control.protocol import decode_error, encode_error
 from aspenfs.control.protocol import pack as pack
 from aspenfs.host.identity import CLUSTER_ID_BYTES, INCARNATION_MAX
-from aspenfs.kv import levels
 from aspenfs.limits import (
     PEER_ADDRESS_BYTES_MAX,
     PEER_ADDRESSES_MAX,
@@ -27,6 +26,7 @@ from aspenfs.limits import (
     PEER_PREVIOUS_NONCES_MAX,
     PEER_REQUEST_BYTES_MAX,
 )
+from aspenfs.state_machine import levels
 
 MAGIC: Final = "aspen-peer"
 VERSION: Final = 1

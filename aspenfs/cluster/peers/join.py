@@ -28,7 +28,6 @@ from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import AspenError, InvalidArgument, PeerRefused, PeerUnreachable, ProtocolError
 from aspenfs.host import identity
 from aspenfs.host.identity import NodeIdentity
-from aspenfs.kv import levels
 from aspenfs.limits import (
     PEER_FRAME_BYTES_MAX,
     PEER_GREETING_BYTES_MAX,
@@ -36,6 +35,7 @@ from aspenfs.limits import (
     PROPOSAL_TIMEOUT_MS,
 )
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
 
 T = TypeVar("T")
 

@@ -52,9 +52,9 @@ from aspenfs.errors import (
 )
 from aspenfs.host.identity import Incarnation
 from aspenfs.host.refusals import REMOVED, RUNS, WORDS, outdated
-from aspenfs.kv import levels
 from aspenfs.limits import PEER_SMALL_REQUEST_BYTES
 from aspenfs.seams import Clock
+from aspenfs.state_machine import levels
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,9 @@ from aspenfs.cluster.peers import addresses as peer_addresses
 from aspenfs.cluster.peers.ca import FINGERPRINT_BYTES
 from aspenfs.errors import InvalidArgument, TicketMalformed
 from aspenfs.host import identity, pasted_text
-from aspenfs.kv.types import (
+from aspenfs.limits import PEER_ADDRESSES_MAX, TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX, TXN_OPS_MAX
+from aspenfs.seams import Entropy
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,
@@ -35,8 +37,6 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.limits import PEER_ADDRESSES_MAX, TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX, TXN_OPS_MAX
-from aspenfs.seams import Entropy
 
 PREFIX: Final = b"c/ticket/"
 PREFIX_END: Final = prefix_end(PREFIX)

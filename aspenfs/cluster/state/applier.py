@@ -22,8 +22,8 @@ from queue import SimpleQueue
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.wal.syncer import LoopToken
 from aspenfs.errors import NoSpace
-from aspenfs.kv.types import Record
 from aspenfs.limits import APPLY_BATCH_KEYS_MAX, MIB
+from aspenfs.state_machine.types import Record
 
 Effects = Sequence[tuple[bytes, Record | None]]
 

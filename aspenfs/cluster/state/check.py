@@ -18,7 +18,7 @@ from aspenfs.cluster.state.format import StateFormat
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, LAST_NODE, NODE_ID_BYTES
 from aspenfs.cluster.state.pages import DamagedPage, PageWalker, page_bytes_of
 from aspenfs.errors import Corrupt, StorageError
-from aspenfs.kv import records
+from aspenfs.state_machine import records
 
 APPLIED_KEY: Final = b"applied"  # index of the last log entry that is in the state
 ADVICE: Final = (
@@ -35,7 +35,7 @@ class StateCheckSummary(NamedTuple):
 
     applied_index: int
     keys: int
-    value_bytes: int  # records as in `kv/records.py`
+    value_bytes: int  # records as in `state_machine/records.py`
     nodes: int  # of the trie of long keys
     unsealed: int  # values from a release without checksums, whose damage is undetectable
     damaged: tuple[bytes, ...]  # keys of the store

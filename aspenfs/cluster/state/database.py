@@ -1,7 +1,7 @@
 """This node's applied state in LMDB: the result of the log up to the applied index, in key order.
 
 A batch is written in one transaction with its applied index. This module also adds checksums to values from
-older releases. Keys are mapped by `longkeys.py`, and records encoded by `kv/records.py`;
+older releases. Keys are mapped by `longkeys.py`, and records encoded by `state_machine/records.py`;
 `cluster/store/pipeline.py` decides when to apply.
 
 Durability (docs/dev/design/state-store.md): the environment is opened with metasync=False, so `apply` syncs
@@ -34,10 +34,10 @@ from aspenfs.cluster.state.pages import READABLE, DamagedPage
 from aspenfs.cluster.state.read_view import DISK_ERRORS, Environment, ReadView, mapped, read_meta, translated
 from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, SyncFailed
 from aspenfs.host.disk import sync_directory
-from aspenfs.kv import keys, records
-from aspenfs.kv.rows import Row
-from aspenfs.kv.types import Record
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS, MIB, STORE_KEY_BYTES_MAX
+from aspenfs.state_machine import keys, records
+from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.types import Record
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ Release 0.1.0 accepts only the value 1, so it opens only states that it could ha
 from typing import Final, NamedTuple
 
 from aspenfs.errors import Corrupt, UpgradeNeeded
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 
 KEY: Final = b"format"  # its value never has checksums
 _SOME, _ALL, _LEVEL = 0x80, 0x40, 0x3F

@@ -17,9 +17,9 @@ from aspenfs.cluster.state import longkeys
 from aspenfs.cluster.state.check import APPLIED_KEY, StateCheckSummary
 from aspenfs.cluster.state.longkeys import Databases
 from aspenfs.errors import Corrupt, NoSpace, StorageError, SyncFailed
-from aspenfs.kv import records
-from aspenfs.kv.rows import Row
-from aspenfs.kv.types import Record
+from aspenfs.state_machine import records
+from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.types import Record
 
 # The meta values that `StateDb.apply` stores beside the applied index (docs/dev/design/state-store.md).
 TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian

@@ -14,12 +14,12 @@ from aspenfs.cluster.wal.format import segment_name
 from aspenfs.cluster.wal.log import ReplayedEntry, Wal
 from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.errors import Corrupt, InvalidArgument, NoSpace
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.state import nothing_changed
-from aspenfs.kv.types import Record
 from aspenfs.limits import OVERLAY_BYTES_MAX
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.state import nothing_changed
+from aspenfs.state_machine.types import Record
 
 VerifyEntry = Callable[[Command, Callable[[bytes], Record | None]], bool]  # with the rows before the entry
 

@@ -27,7 +27,7 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, LAST_NODE, NODE_ID_BY
 from aspenfs.cluster.state.pages import DamagedPage, PageGap, PageWalker, RawPages
 from aspenfs.cluster.state.read_view import CONFIGURATION, SEALS_FROM, TERM
 from aspenfs.errors import Corrupt
-from aspenfs.kv import keys, levels, records, snapshots
+from aspenfs.state_machine import keys, levels, records, snapshots
 
 _ROOT, _NODES, _META = "root", "nodes", "meta"
 _NEEDED: Final = frozenset((APPLIED_KEY, TERM.encode(), CONFIGURATION.encode()))

@@ -15,8 +15,8 @@ from pathlib import Path
 from aspenfs.cluster.state.quarantine import OWN_ROWS
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import NoSpace
-from aspenfs.kv.types import DELETE, DELETE_RANGE, Operation
 from aspenfs.limits import MIB, RESERVE_BYTES
+from aspenfs.state_machine.types import DELETE, DELETE_RANGE, Operation
 
 logger = logging.getLogger(__name__)
 

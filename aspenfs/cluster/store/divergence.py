@@ -26,7 +26,6 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.checkpoints import UNREADABLE, CheckpointDigest, Checkpoints
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import AspenError, Corrupt
-from aspenfs.kv.types import Event, put
 from aspenfs.limits import (
     DIGEST_AGAIN_S,
     DIGEST_AGE_MAX_S,
@@ -35,6 +34,7 @@ from aspenfs.limits import (
     PROPOSAL_TIMEOUT_MS,
 )
 from aspenfs.seams import Clock, PeerRequests
+from aspenfs.state_machine.types import Event, put
 
 logger = logging.getLogger(__name__)
 

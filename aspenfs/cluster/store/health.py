@@ -14,7 +14,7 @@ import trio
 
 from aspenfs.cluster.state.quarantine import OWN_ROWS, StateQuarantine
 from aspenfs.errors import AspenError, Closed, StorageError
-from aspenfs.kv.engine import Engine
+from aspenfs.state_machine.engine import Engine
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Decides when to compact the history of keys, and proposes the entries.
 
-The history is limited in revisions, and in bytes by the free disk space. `kv/history_size.py` measures it,
-and `kv/history.py` defines what an entry drops. See docs/dev/design/store.md.
+The history is limited in revisions, and in bytes by the free disk space. `state_machine/history_size.py`
+measures it, and `state_machine/history.py` defines what an entry drops. See docs/dev/design/store.md.
 """
 
 from collections.abc import Callable
@@ -11,10 +11,10 @@ import trio
 
 from aspenfs.cluster.store.disk_space import DiskSpace
 from aspenfs.cluster.store.writer import CommandWriter
-from aspenfs.kv import history
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.history_size import HISTORY_BYTES_MAX
 from aspenfs.limits import MIB
+from aspenfs.state_machine import history
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
 
 HISTORY_BYTES_MIN: Final = 1 * MIB  # kept even on a full disk, so that watchers of small keys go on
 HISTORY_SETTLE_S: Final = 30.0  # for watchers to read a revision that alone exceeds the bound

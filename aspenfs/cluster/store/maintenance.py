@@ -20,11 +20,11 @@ from aspenfs.cluster.store.history_compaction import HistoryCompaction
 from aspenfs.cluster.store.outage_detector import LeadershipSample, OutageDetector
 from aspenfs.cluster.store.pipeline import Pipeline
 from aspenfs.cluster.store.writer import CommandWriter
-from aspenfs.kv import levels
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.limits import SYNC_INTERVAL_MS
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 
 logger = logging.getLogger(__name__)
 

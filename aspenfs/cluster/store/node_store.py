@@ -6,8 +6,8 @@
     proposal_port.py  proposes speculative writes         maintenance.py  the periodic work
 
 It has three indices, each at or below the previous one: accepted (`revision`), committed (durable on a
-majority), and applied (in the state database). All methods belong to the loop's thread. `kv/store.py`
-documents the port.
+majority), and applied (in the state database). All methods belong to the loop's thread.
+`state_machine/store.py` documents the port.
 """
 
 import logging
@@ -35,16 +35,16 @@ from aspenfs.cluster.store.storage import NodeStorage, open_storage
 from aspenfs.cluster.store.writer import CommandWriter
 from aspenfs.cluster.wal.syncer import Hook
 from aspenfs.host.state_swap import WAL_DIRECTORY
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.keys import USER_START
-from aspenfs.kv.schema import PLAIN_ROWS, RowSchema
-from aspenfs.kv.speculative.writes import SpeculativeWrites
-from aspenfs.kv.store import Observer
-from aspenfs.kv.types import Record
-from aspenfs.kv.watch import Watcher
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, START_CHECK_S, TICK_MS, WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Disk, Entropy
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.keys import USER_START
+from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
+from aspenfs.state_machine.speculative.writes import SpeculativeWrites
+from aspenfs.state_machine.store import Observer
+from aspenfs.state_machine.types import Record
+from aspenfs.state_machine.watch import Watcher
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,5 @@
-"""Detects the intervals in which the cluster had no leader, and saves them across restarts (`kv/outages.py`).
+"""Detects the intervals in which the cluster had no leader, and saves them across restarts
+(`state_machine/outages.py`).
 
 A node cannot know at once whether the cluster has no leader, or whether it is merely cut off. So it records
 the interval, and decides when it has a leader again. If it leads, or has voted in a new term, an election
@@ -11,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from aspenfs.kv.engine import Engine
 from aspenfs.limits import ELECTION_TICKS, TICK_MS
+from aspenfs.state_machine.engine import Engine
 
 logger = logging.getLogger(__name__)
 

@@ -31,11 +31,11 @@ from aspenfs.cluster.wal.syncer import Hook, Syncer
 from aspenfs.errors import Corrupt, NoSpace
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.state_swap import WAL_DIRECTORY
-from aspenfs.kv import levels
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.schema import RowSchema
 from aspenfs.limits import DOWNGRADE_WINDOW_S, MIB, OVERLAY_BYTES_MAX
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.schema import RowSchema
 
 FLUSH_BYTES: Final = 8 * MIB  # unsynced, or in the overlay: sync or apply now, not at the next interval
 _FOUNDER: Final = 1  # id of the node that made the cluster: identity.create

@@ -1,6 +1,7 @@
 """The `ProposalPort` of a real node, which connects speculative writes to its writer and a trio nursery.
 
-What is accepted ahead of the log, and when it is proposed, is decided in `kv/speculative/writes.py`.
+What is accepted ahead of the log, and when it is proposed, is decided in
+`state_machine/speculative/writes.py`.
 """
 
 from collections.abc import Awaitable, Callable
@@ -9,8 +10,8 @@ import trio
 
 from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.store.writer import CommandWriter
-from aspenfs.kv.schema import RowSchema
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.schema import RowSchema
+from aspenfs.state_machine.watch import Signal
 
 
 class NodeProposalPort:

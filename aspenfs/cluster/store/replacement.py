@@ -19,8 +19,8 @@ from aspenfs.cluster.store.pipeline import Pipeline, stored_configuration
 from aspenfs.cluster.store.storage import NodeStorage
 from aspenfs.cluster.transfer.client import FetchedState, install
 from aspenfs.host.state_swap import STATE_DIRECTORY
-from aspenfs.kv.engine import Engine
 from aspenfs.limits import TICK_MS
+from aspenfs.state_machine.engine import Engine
 
 logger = logging.getLogger(__name__)
 

@@ -27,8 +27,8 @@ from aspenfs.errors import Corrupt
 from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.state_swap import STATE_DIRECTORY
-from aspenfs.kv import keys, levels, records
-from aspenfs.kv.state import internal
+from aspenfs.state_machine import keys, levels, records
+from aspenfs.state_machine.state import internal
 
 _KEPT: Final = "data.mdb.damaged."
 _BLOCK_ROWS: Final = 10_000

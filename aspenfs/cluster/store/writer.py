@@ -17,13 +17,13 @@ from aspenfs.cluster.store.health import StoreHealth
 from aspenfs.cluster.store.pipeline import FLUSH_BYTES, Pipeline
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.schema import RowSchema
-from aspenfs.kv.store import Dedup
-from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.schema import RowSchema
+from aspenfs.state_machine.store import Dedup
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
 BeforePropose = Callable[[Command], Awaitable[object]]
 

@@ -1,7 +1,7 @@
 """Cuts a read view of the state into blocks of rows, and computes the digest of a whole state.
 
 Each block is a short piece of work for a thread. Also here: finishing a state that was loaded from blocks.
-Not here: the users of blocks (`server.py`, backups), the format of rows (`kv/rows.py`).
+Not here: the users of blocks (`server.py`, backups), the format of rows (`state_machine/rows.py`).
 """
 
 from collections.abc import Callable
@@ -12,8 +12,8 @@ from blake3 import blake3
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM, ReadView
 from aspenfs.errors import Corrupt
-from aspenfs.kv import rows
 from aspenfs.limits import KIB, TRANSFER_BLOCK_BYTES
+from aspenfs.state_machine import rows
 
 _HASHED_BYTES = 64 * KIB  # between two chances for others, where no block is wanted: some 0.2 ms
 

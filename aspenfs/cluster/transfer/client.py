@@ -25,9 +25,9 @@ from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import AspenError, Corrupt, InvalidArgument
 from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
-from aspenfs.kv import rows
 from aspenfs.limits import TRANSFER_BLOCK_BYTES
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine import rows
 
 logger = logging.getLogger(__name__)
 

@@ -36,7 +36,7 @@ from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.state import Scannable
+from aspenfs.state_machine.state import Scannable
 
 CHUNKS_PER_CHECKPOINT = 100  # the online check yields to other tasks after this many lookups
 _LOST_ADVICE = "unless a node that is down has them, remove the file or write it again from a backup"

@@ -42,8 +42,8 @@ from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv import records
 from aspenfs.limits import WAL_SEGMENT_BYTES
+from aspenfs.state_machine import records
 
 _NAMED_MAX: Final = 20  # doubtful rows that are named one by one
 _ELSEWHERE: Final = "other nodes have what is damaged here"

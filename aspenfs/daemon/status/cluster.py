@@ -23,7 +23,7 @@ from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.transfer.client import StateTransferProgress
 from aspenfs.host.display import member_for_display, utc
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 
 
 class ChunkFacts(NamedTuple):

@@ -1,6 +1,6 @@
 """Builds a node's status document, the one mapping behind cluster/, `aspen status` and Prometheus.
 
-`features/status/tree/tree.py` and `cli/status.py` read its keys. The numbers are under `figures` and
+`features/cluster_status/tree/tree.py` and `cli/status.py` read its keys. The numbers are under `figures` and
 `metrics`.
 """
 

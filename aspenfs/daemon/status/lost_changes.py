@@ -20,9 +20,9 @@ from aspenfs.features.files.core.volume import Volume
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.display import loss_text, utc
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv.speculative.writes import EpochEnd
-from aspenfs.kv.types import Event
 from aspenfs.limits import LOSSES_MAX, LOST_PATHS_MAX
+from aspenfs.state_machine.speculative.writes import EpochEnd
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.tasks import Tasks
 
 log = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 
 A metric's name is `aspen_` plus the number's key, which may end in labels: `failed_total{hook="site"}`. A
 name that ends in `_total` is a counter. The numbers are collected in `document.py`, and
-`features/status/tree/tree.py` renders the text format.
+`features/cluster_status/tree/tree.py` renders the text format.
 """
 
 from collections.abc import Mapping

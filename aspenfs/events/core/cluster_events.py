@@ -16,10 +16,10 @@ import msgpack
 
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import StreamEvent, subject_of
-from aspenfs.kv.journal import NOTICE, JournalEntry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.state_machine.journal import NOTICE, JournalEntry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
 
 VIEW: Final = b"j/v"
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.host.local_user import LocalUser
-from aspenfs.kv.journal import JournalEntry
+from aspenfs.state_machine.journal import JournalEntry
 
 
 class EventDecoder(NamedTuple):

@@ -6,11 +6,11 @@ A *leap* is a range of revisions that a restore or a recovery has skipped.
 from itertools import groupby
 from typing import Final
 
-from aspenfs.kv import journal
-from aspenfs.kv.journal import JournalEntry
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, prefix_end, put
+from aspenfs.state_machine import journal
+from aspenfs.state_machine.journal import JournalEntry
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, prefix_end, put
 
 LEAPS: Final = b"j/l"  # the last revision that a restore or a recovery left out: the first one
 _PAGE_CHANGES: Final = 256  # a few milliseconds of decoding

@@ -4,9 +4,9 @@ from typing import Any, Final
 
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import StreamEvent, subject_of
-from aspenfs.kv.commands import LEASE_EXPIRE
-from aspenfs.kv.journal import Change, JournalEntry
-from aspenfs.kv.keys import KEYS, LEASE
+from aspenfs.state_machine.commands import LEASE_EXPIRE
+from aspenfs.state_machine.journal import Change, JournalEntry
+from aspenfs.state_machine.keys import KEYS, LEASE
 from aspenfs.text import json_bytes
 
 

@@ -8,12 +8,12 @@ from typing import Final
 
 from aspenfs.events.core import cluster_events, journal_reader
 from aspenfs.events.core.stream import FOLLOWERS, GUESTS, RENEW_NS, EventStream
-from aspenfs.kv import journal
-from aspenfs.kv import types as kv
-from aspenfs.kv.commands import GROUP, TXN
-from aspenfs.kv.journal import HEAD, NOTICE, ROWS
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
+from aspenfs.state_machine import journal
+from aspenfs.state_machine import types as kv
+from aspenfs.state_machine.commands import GROUP, TXN
+from aspenfs.state_machine.journal import HEAD, NOTICE, ROWS
+from aspenfs.state_machine.types import prefix_end
 
 AGE_MAX_NS: Final = 7 * 86_400 * 10**9  # outlasts a receiver that is down over a long weekend
 BYTES_MAX: Final = 128 * MIB  # in the state of every node

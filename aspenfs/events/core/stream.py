@@ -19,12 +19,12 @@ from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.host.local_user import LocalUser
-from aspenfs.kv import journal
-from aspenfs.kv.journal import HEAD, JournalEntry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation, absent, delete, exists, get, prefix_end, put
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
+from aspenfs.state_machine import journal
+from aspenfs.state_machine.journal import HEAD, JournalEntry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Operation, absent, delete, exists, get, prefix_end, put
 
 FOLLOWERS: Final = b"j/f"
 GUESTS: Final = b"j/g"

@@ -16,9 +16,9 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.events.core import journal_reader
-from aspenfs.kv.journal import Change
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.journal import Change
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import prefix_end
 
 log = logging.getLogger(__name__)
 

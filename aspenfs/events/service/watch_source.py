@@ -13,8 +13,8 @@ from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventPage, EventStream
 from aspenfs.events.service.idle_watchers import REPORT_S, IdleWatchers
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import CONTROL_PROGRESS_SECONDS
+from aspenfs.state_machine.types import prefix_end
 
 _REPORT_S_MIN: Final = 1.0
 

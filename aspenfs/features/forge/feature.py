@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aspenfs.features.forge.service.ssh_socket import Handler
     from aspenfs.features.forge.tree.tree import ForgeTree
     from aspenfs.features.resources import Resources
-    from aspenfs.kv.state import Scannable
+    from aspenfs.state_machine.state import Scannable
 
 TIDY_S: Final = 60  # between two looks for what killed pushes have left
 

@@ -17,10 +17,10 @@ HOOKS_FILE: Final = "/etc/aspenfs/hooks.toml"  # says what hooks may do on this 
 
 
 def _make_service(resources: Resources) -> HookService:
+    from aspenfs.features.cluster_status.tree.tree import ClusterTree
     from aspenfs.features.hooks.core.registry import HookRegistry
     from aspenfs.features.hooks.service.service import HookService
     from aspenfs.features.hooks.tree.files import HookFiles
-    from aspenfs.features.status.tree.tree import ClusterTree
 
     cluster = resources.part(ClusterTree)
     registry = HookRegistry(resources.store, cluster.stream)
@@ -43,7 +43,7 @@ def _monitor(resources: Resources, hooks: HookService) -> Monitor:
 
 FEATURE: Final = Feature(
     name="hooks",
-    requires=("access", "secrets", "topics", "status"),
+    requires=("access", "secrets", "topics", "cluster_status"),
     options=(MountOption("hooks", default=HOOKS_FILE),),
     make_service=_make_service,
     commands={

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.features.snapshots.service.maintenance import SnapshotsMonitor
     from aspenfs.features.snapshots.tree.tree import SnapshotsTree
-    from aspenfs.kv.state import Scannable
-    from aspenfs.kv.types import Record
+    from aspenfs.state_machine.state import Scannable
+    from aspenfs.state_machine.types import Record
 
 
 def _make(resources: Resources) -> SnapshotsTree:
@@ -36,7 +36,7 @@ def _monitor(resources: Resources, tree: SnapshotsTree) -> SnapshotsMonitor:
 
 
 def _essential() -> Sequence[bytes]:
-    from aspenfs.kv.snapshots import DELETED
+    from aspenfs.state_machine.snapshots import DELETED
 
     return (DELETED,)
 

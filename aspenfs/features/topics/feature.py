@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from aspenfs.features.resources import Resources
     from aspenfs.features.site.web.site import Site
     from aspenfs.features.topics.tree.tree import TopicsTree
-    from aspenfs.kv.state import Scannable
-    from aspenfs.kv.types import Record
+    from aspenfs.state_machine.state import Scannable
+    from aspenfs.state_machine.types import Record
 
 
 def _make(resources: Resources) -> TopicsTree:

@@ -14,13 +14,13 @@ from aspenfs.cluster.raft.messages import HEADER
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants
-from aspenfs.kv import commands
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.speculative.writes import EpochEnd
-from aspenfs.kv.types import Event, Record
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.workloads.file_nodes import SimFilesMount
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.speculative.writes import EpochEnd
+from aspenfs.state_machine.types import Event, Record
 
 _OF_AN_INODE: Final = (layout.INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX,
                        layout.ORPHAN_PREFIX)  # fmt: skip

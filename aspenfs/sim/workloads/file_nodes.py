@@ -17,15 +17,15 @@ from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.speculative.writes import SpeculativeWrites
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import SECOND
 from aspenfs.sim.workloads.services import Done, ProcessTasks, first_outcome
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.speculative.writes import SpeculativeWrites
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Operation
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Usage
 

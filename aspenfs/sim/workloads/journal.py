@@ -18,15 +18,15 @@ from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition, from_
 from aspenfs.events.core.maintenance import JournalMaintenance
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import FOLLOWERS, EventPage, EventStream
-from aspenfs.kv import journal
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, absent, compare_mod_revision, delete, prefix_end, put
 from aspenfs.sim import client_requests
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.threads import SimSignal
 from aspenfs.sim.workloads.services import Done, ProcessStore, SimClientTasks
+from aspenfs.state_machine import journal
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, absent, compare_mod_revision, delete, prefix_end, put
 from aspenfs.text import json_bytes
 
 _BYTES_MAX: Final = 1_200  # about ten revisions

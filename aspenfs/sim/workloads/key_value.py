@@ -14,10 +14,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.kv import commands, types
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.sim import client_requests
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.consistency import linearizability
@@ -34,6 +30,10 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, RandomStreams
 from aspenfs.sim.threads import SimTask
+from aspenfs.state_machine import commands, types
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
 _TRIES_MAX: Final = 6
 _TOKEN_BYTES: Final = 6  # of an item in a list

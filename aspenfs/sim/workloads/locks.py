@@ -17,13 +17,13 @@ from aspenfs import errors
 from aspenfs.cluster.raft.types import Entry
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.locks import rows as lock_rows
-from aspenfs.kv.levels import SHARED_LOCKS
-from aspenfs.kv.types import Event
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.file_nodes import SimFilesMount
 from aspenfs.sim.workloads.files import FAILURES, FileWorkload, RootCaller
+from aspenfs.state_machine.levels import SHARED_LOCKS
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.lock_table import END_MAX, Lock, conflict
 
 _FILES: Final = 3  # the first is locked with flock(2), the others with fcntl(2)

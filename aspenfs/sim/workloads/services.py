@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.kv.types import Compare, Operation
-from aspenfs.kv.watch import Signal as AnySignal
 from aspenfs.sim import client_requests
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.threads import SimSignal, SimTask
+from aspenfs.state_machine.types import Compare, Operation
+from aspenfs.state_machine.watch import Signal as AnySignal
 
 Done = Callable[[object], object]
 

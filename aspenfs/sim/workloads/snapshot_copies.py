@@ -10,12 +10,12 @@ from typing import Final
 from aspenfs.cluster.raft.messages import HEADER
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.features.files.core import layout
-from aspenfs.kv import commands, levels
-from aspenfs.kv.snapshots import DELETED, NAMED
-from aspenfs.kv.types import Event, Record, prefix_end
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.process import SimProcess
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.snapshots import DELETED, NAMED
+from aspenfs.state_machine.types import Event, Record, prefix_end
 
 Rows = list[tuple[bytes, Record]]
 

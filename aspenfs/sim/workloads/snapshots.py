@@ -14,9 +14,6 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.snapshots.core import check
 from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
-from aspenfs.kv.snapshots import DELETED, KEYSPACE
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import delete_range, prefix_end, put
 from aspenfs.limits import INLINE_WRITE_BYTES_MAX
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
@@ -24,6 +21,9 @@ from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.file_nodes import SimFilesMount
 from aspenfs.sim.workloads.files import FAILURES, HOMES, FileWorkload, RootCaller
 from aspenfs.sim.workloads.snapshot_copies import SPANS, FullCopies, Rows
+from aspenfs.state_machine.snapshots import DELETED, KEYSPACE
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import delete_range, prefix_end, put
 
 _SNAPSHOTS_MAX: Final = 4  # about: several nodes may take one at the same time
 _NAMES: Final = 6  # so that a name is used again, also while its former snapshot is being deleted

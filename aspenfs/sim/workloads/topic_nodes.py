@@ -12,12 +12,12 @@ from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.maintenance import TopicMaintenance
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.workloads.services import Done, ProcessStore, first_outcome
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Operation
 
 Act = Callable[[Topics], Awaitable[Any]]
 

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol, TypeVar
 
-from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock
+from aspenfs.state_machine.watch import Signal
 
 T = TypeVar("T")
 

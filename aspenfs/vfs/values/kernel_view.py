@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import Attr, Invalidation
 from aspenfs.vfs.values.descriptors import Search
 from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared

@@ -7,7 +7,7 @@ from functools import cached_property, partial
 from typing import Any, Final, cast
 
 from aspenfs import errors
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import Caller, request_of
 from aspenfs.vfs.values.descriptors import Search, Thread
 from aspenfs.vfs.values.failures import NOT_STORED

@@ -15,8 +15,8 @@ from aspenfs.control.command import Call
 from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.node import Node
 from aspenfs.host.paths import StateDirectory
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import add, merge
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import add, merge
 
 
 async def ignore(item: object) -> None:

@@ -14,8 +14,8 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.tier import SWEEP_S
 from aspenfs.features.files.core.content import FileContent
 from aspenfs.features.files.core.writer import FileWriter
-from aspenfs.kv.types import put
 from aspenfs.limits import CHUNK_FACTS_MAX, MIB, OBJECT_BYTES, OBJECT_UPLOADS_MAX
+from aspenfs.state_machine.types import put
 from tests.chunks.objects.sites import chunks, later, site, virtual
 from tests.support.cluster.chunk_cluster import chunk
 from tests.support.waiting import until

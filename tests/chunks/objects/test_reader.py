@@ -13,8 +13,8 @@ from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.reader import UNREAD_S, CacheAdmission
 from aspenfs.chunks.objects.tier import SWEEP_S
 from aspenfs.features.files.core.read_ahead import ReadAhead
-from aspenfs.kv.types import delete
 from aspenfs.limits import MIB
+from aspenfs.state_machine.types import delete
 from tests.chunks.objects.sites import chunks, later, site, virtual
 from tests.support.cluster.chunk_cluster import chunk
 from tests.support.waiting import until

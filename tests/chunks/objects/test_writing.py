@@ -8,8 +8,8 @@ from aspenfs import errors
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.daemon.status.metric_help import HELP
-from aspenfs.kv.types import add, merge
 from aspenfs.limits import KIB, MIB, OBJECT_CHUNKS_MAX, OBJECT_WAIT_S
+from aspenfs.state_machine.types import add, merge
 from aspenfs.vfs.tree import Usage
 from tests.chunks.objects.sites import CACHE_BYTES, chunks, later, site, virtual
 from tests.support.cluster.chunk_cluster import chunk, damage

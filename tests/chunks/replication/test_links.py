@@ -11,8 +11,8 @@ from aspenfs.chunks.replication.group_sync import GroupSync
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.host.disk import RealDisk
-from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB, MIB
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.cluster.chunk_cluster import chunk, on_disk
 from tests.support.cluster.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running
 from tests.support.waiting import until

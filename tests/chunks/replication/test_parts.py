@@ -17,9 +17,9 @@ from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.group_sync import GroupSync
 from aspenfs.chunks.replication.pins import ChunkPins
 from aspenfs.features.files.core import layout
-from aspenfs.kv.commands import TXN, Command
-from aspenfs.kv.types import GREATER, absent, compare_field, put
 from aspenfs.limits import CHUNK_ASK_MAX, CHUNK_BYTES_MAX
+from aspenfs.state_machine.commands import TXN, Command
+from aspenfs.state_machine.types import GREATER, absent, compare_field, put
 from tests.support.files.volumes import CALLER, Setup
 from tests.support.files.volumes import run as run_on_volume
 

@@ -17,12 +17,12 @@ from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.status.cluster import _clock_metrics
 from aspenfs.host.identity import Incarnation
-from aspenfs.kv.types import put
 from aspenfs.limits import CLOCK_CLEAN_S
+from aspenfs.state_machine.types import put
 from tests.support.cluster.driver import open_store
 from tests.support.cluster.nodes import CLOCK, Row, make_authority, make_credentials
 from tests.support.cluster.store_cluster import StoreCluster, grown
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 from tests.support.waiting import until
 
 PERIOD_S = 0.1

@@ -13,10 +13,10 @@ from aspenfs.features.files.core.delegations import ids
 from aspenfs.features.files.core.namespace import parent_edits
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.scopes import inodes_changed_by
-from aspenfs.kv import commands, levels
-from aspenfs.kv.commands import Command
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Operation, delete, delete_range, get, merge, patch, put
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import Operation, delete, delete_range, get, merge, patch, put
 from tests.support.cluster.store_cluster import store_cluster
 
 SEVEN, EIGHT = pack_u64(7), pack_u64(8)

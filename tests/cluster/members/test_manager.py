@@ -17,11 +17,11 @@ from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host import identity
 from aspenfs.host.refusals import REMOVED
-from aspenfs.kv import levels
-from aspenfs.kv.types import put
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import put
 from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster
 from tests.support.cluster.transfer_wire import Wire
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 

@@ -13,7 +13,7 @@ from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock
 from aspenfs.limits import REPORT_PROBLEM_BYTES_MAX, REPORT_PROBLEMS_MAX, REPORT_S
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 FULL = ClusterProblem("the disk is full", "free some space")
 

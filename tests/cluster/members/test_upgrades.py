@@ -17,8 +17,8 @@ from aspenfs.cluster.peers.admission import NewMember
 from aspenfs.cluster.raft.configuration_changes import ChangeKind
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv import levels
-from aspenfs.kv.types import put
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import put
 from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster
 from tests.support.waiting import until
 

@@ -20,9 +20,9 @@ from aspenfs.cluster.peers.join import JoinResult, join
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.host import identity
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Compare, Operation, absent, put
 from aspenfs.seams import Clock
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import Compare, Operation, absent, put
 from tests.support.cluster.nodes import CLOCK, ENTROPY
 
 PREFIX, END = b"c/member/", b"c/member0"

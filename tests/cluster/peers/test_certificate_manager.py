@@ -14,8 +14,8 @@ from aspenfs.cluster.peers.ca import ClusterCa
 from aspenfs.cluster.peers.certificate_manager import KEYS, RENEW, ROW_KEY, STATE, AuthorityRow, read_row
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.host import identity
-from aspenfs.kv.types import delete, put
 from aspenfs.limits import CERTIFICATE_S
+from aspenfs.state_machine.types import delete, put
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
 from tests.support.cluster.nodes import in_trio
 from tests.support.sizes import long_only

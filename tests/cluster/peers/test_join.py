@@ -16,7 +16,7 @@ from aspenfs.host import identity
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
 from tests.cluster.peers.clusters import Row, running_cluster
 from tests.support.cluster.nodes import ENTROPY, in_trio
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 from tests.support.waiting import until
 
 

@@ -10,7 +10,7 @@ from aspenfs.cluster.peers import ca, frames
 from aspenfs.cluster.peers.admission import JOIN
 from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType, PeerHello, PeerWelcome
 from aspenfs.host.refusals import OUTDATED
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 from tests.cluster.peers.clusters import running_cluster
 from tests.support.cluster.nodes import CLUSTER_ID, Node, in_trio, make_authority, make_credentials, running
 from tests.support.waiting import until

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from aspenfs.cluster.peers import tickets
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.errors import InvalidArgument, TicketMalformed
-from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 CLUSTER, FINGERPRINT, NOW_NS = b"c" * 16, b"f" * 32, 1_700_000_000_000_000_000
 

@@ -14,8 +14,8 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.row_salvage import collect
 from aspenfs.cluster.state.scrubber import before_start
 from aspenfs.errors import Corrupt
-from aspenfs.kv import records
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
+from aspenfs.state_machine import records
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.cluster.old_state import compact
 from tests.support.sizes import long_only, sized
 

@@ -16,9 +16,9 @@ from aspenfs.cluster.state.checksums import sealed
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, StorageError, UpgradeNeeded
-from aspenfs.kv import levels, records
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
+from aspenfs.state_machine import levels, records
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
 T = TypeVar("T")
 

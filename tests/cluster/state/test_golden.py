@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 

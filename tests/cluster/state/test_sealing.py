@@ -19,8 +19,8 @@ from aspenfs.cluster.state.checksums import Checksums, sealed
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.errors import Corrupt
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.cluster.old_state import unseal
 
 Items = dict[bytes, Record]

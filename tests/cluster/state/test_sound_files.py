@@ -17,7 +17,7 @@ from aspenfs.cluster.state import scrubber
 from aspenfs.cluster.state.check import verify_file
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.errors import Corrupt, StorageError
-from aspenfs.kv.types import Record
+from aspenfs.state_machine.types import Record
 from tests.support.cluster.driver import open_store
 from tests.support.cluster.transfer_wire import META, record
 from tests.support.sizes import sized

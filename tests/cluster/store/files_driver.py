@@ -23,7 +23,7 @@ from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
 from tests.support.cluster.driver import hash_of
 from tests.support.faults.load_model import Model, Operation, Seen, pattern
 from tests.support.files.volumes import CALLER
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 WAL_SEGMENT_BYTES = 1 << 16  # so that the log rolls over and is trimmed
 SEGMENT_BYTES = 1 << 18

@@ -13,9 +13,9 @@ from aspenfs.cluster.raft.configuration_changes import ChangeKind
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.files.core import layout
-from aspenfs.kv.commands import Command
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.types import Operation, add, append, delete, merge, put
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.types import Operation, add, append, delete, merge, put
 from tests.support.cluster.compared import ComparedCluster, compared_cluster
 from tests.support.waiting import until
 

@@ -16,9 +16,9 @@ from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.store import checkpoints
 from aspenfs.cluster.store.checkpoints import CheckpointDigest, Checkpoints
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 from tests.support.waiting import until
 
 PLENTY = 1 << 40

@@ -11,9 +11,9 @@ from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.store import writer
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv import commands, types
-from aspenfs.kv.types import absent, append, delete, merge, put
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.state_machine import commands, types
+from aspenfs.state_machine.types import absent, append, delete, merge, put
 from tests.support.cluster.driver import hash_of
 from tests.support.cluster.store_cluster import SECONDS_MAX, store_cluster
 from tests.support.waiting import until

@@ -14,7 +14,7 @@ from aspenfs.cluster.store.node_store import NodeStore
 from tests.cluster.store.lone_leader import store as store
 from tests.support.cluster.chunk_cluster import run
 from tests.support.cluster.transfer_wire import Wire
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 
 def divergence_of(store: NodeStore, wire: Wire) -> DivergenceDetector:

@@ -7,8 +7,8 @@ from typing import Any
 import trio
 
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv.store import Store
-from tests.support.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
+from aspenfs.state_machine.store import Store
+from tests.support.state_machine.conformance import Conformance, FakeClock, FakeEntropy, Subject
 
 
 class TestNodeStore(Conformance):

@@ -11,8 +11,8 @@ from aspenfs.cluster.state.checksums import TAIL
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer.server import digest_of_state
-from aspenfs.kv import keys
-from aspenfs.kv.types import append, delete, get, merge, put
+from aspenfs.state_machine import keys
+from aspenfs.state_machine.types import append, delete, get, merge, put
 from tests.support.cluster.driver import open_store, running
 
 

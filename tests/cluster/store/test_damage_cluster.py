@@ -10,7 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.store.divergence import ROW_KEY
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv.types import append, merge, put
+from aspenfs.state_machine.types import append, merge, put
 from tests.support.cluster.compared import ComparedCluster, compared_cluster
 from tests.support.cluster.driver import hash_of
 from tests.support.waiting import until

@@ -10,10 +10,10 @@ import trio
 from aspenfs.cluster.store.disk_space import FILE_NAME, DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import NoSpace
-from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, SYNC_INTERVAL_MS
+from aspenfs.state_machine.types import delete, put
 from tests.support.cluster.driver import running, until_it_accepts
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 

@@ -14,7 +14,7 @@ from aspenfs.cluster.state import quarantine
 from aspenfs.cluster.store.checkpoints import UNREADABLE
 from aspenfs.cluster.store.divergence import DigestComparison, majority, pack, unpack
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv.types import append, merge, put
+from aspenfs.state_machine.types import append, merge, put
 from tests.support.cluster.compared import ComparedCluster, compared_cluster
 from tests.support.cluster.driver import hash_of
 from tests.support.waiting import until

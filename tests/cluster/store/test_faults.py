@@ -13,10 +13,10 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv import commands
-from aspenfs.kv.types import Event, delete, put
 from aspenfs.limits import MIB, OVERLAY_BYTES_MAX
 from aspenfs.sim.disk import SimDisk
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.types import Event, delete, put
 from tests.support.cluster.driver import fill, hash_of, load, open_store, running, until_it_accepts
 from tests.support.waiting import until
 

@@ -16,15 +16,15 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.store import history_compaction
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.kv import history
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.state import internal
-from aspenfs.kv.types import Record, delete, delete_range, put
 from aspenfs.limits import MIB
+from aspenfs.state_machine import history
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.state import internal
+from aspenfs.state_machine.types import Record, delete, delete_range, put
 from tests.support.cluster.driver import open_store, running
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.sizes import sized
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 VALUE = b"v" * 200_000

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import trio
 
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.cluster.driver import load
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.sizes import sized
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 ROUNDS = sized(5, long=10)
 

@@ -30,12 +30,12 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer import client
 from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.host import identity, state_swap
-from aspenfs.kv import commands
-from aspenfs.kv.types import put
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.types import put
 from tests.support.cluster.compared import PLENTY
 from tests.support.cluster.driver import open_store, running
 from tests.support.cluster.transfer_wire import Wire
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.waiting import until
 
 MARKER = StateQuarantine(0, b"", b"", (1,))

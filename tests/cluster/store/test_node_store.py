@@ -14,10 +14,10 @@ from aspenfs.cluster.state.read_view import TERM
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.types import absent, put
 from aspenfs.limits import HISTORY_REVISIONS, TXN_OPS_MAX
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.types import absent, put
 from tests.support.cluster.driver import SECONDS_MAX, hash_of, load, open_store, running
 from tests.support.waiting import until
 

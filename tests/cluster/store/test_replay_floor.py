@@ -8,7 +8,7 @@ from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects.rows import Manifest, registration
 from aspenfs.features.files.core import layout
-from aspenfs.kv.types import add, merge
+from aspenfs.state_machine.types import add, merge
 from tests.support.cluster.node_on_disk import Node, opened
 from tests.support.files.volumes import CALLER
 

@@ -16,9 +16,9 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.transfer.blocks import digest_of, next_block
 from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.errors import Diverged, ProtocolError
-from aspenfs.kv.apply import state_hash
+from aspenfs.state_machine.apply import state_hash
 from tests.support.cluster.transfer_wire import filled, items, record
-from tests.support.kv.subject import FakeEntropy
+from tests.support.state_machine.subject import FakeEntropy
 
 
 class Setup:

@@ -15,9 +15,9 @@ from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.errors import Closed, Corrupt, NoSpace, PeerUnreachable
 from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
-from aspenfs.kv.apply import state_hash
+from aspenfs.state_machine.apply import state_hash
 from tests.support.cluster.transfer_wire import META, Wire, filled, items, record
-from tests.support.kv.subject import FakeEntropy
+from tests.support.state_machine.subject import FakeEntropy
 
 US, LEADER, OTHER = 1, 2, 3
 BLOCK_BYTES = 16_384

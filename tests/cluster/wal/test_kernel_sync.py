@@ -21,7 +21,7 @@ from aspenfs.cluster.wal.kernel_sync import Done, HasFileno, KernelSync
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.host.disk import RealDisk, RealFile
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from tests.support.cluster.driver import open_store, running
 from tests.support.waiting import until
 

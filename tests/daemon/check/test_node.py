@@ -14,7 +14,7 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.control.command import Call
 from aspenfs.daemon.check.node import OnlineCheck
-from aspenfs.kv.types import add, delete, merge
+from aspenfs.state_machine.types import add, delete, merge
 from tests.support.cluster.node_on_disk import Node
 from tests.support.files.volumes import CALLER
 

@@ -24,15 +24,15 @@ from aspenfs.cluster.store import salvage
 from aspenfs.daemon.check.node import CheckFinding
 from aspenfs.host import identity
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv import levels
-from aspenfs.kv.types import put
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import put
 from tests.support.backup.backed_up import applied, read_file, write_file
 from tests.support.backup.survivor import a_survivor
 from tests.support.cluster.node_on_disk import Node
 from tests.support.cluster.old_state import compact, unseal
 from tests.support.daemon.offline_check import check, damage_pages
-from tests.support.kv.subject import FakeClock
 from tests.support.sizes import sized
+from tests.support.state_machine.subject import FakeClock
 
 REPAIRS = int(os.environ.get("ASPEN_REPAIRS", sized(4, long=12)))
 SEGMENT_BYTES = 1 << 16

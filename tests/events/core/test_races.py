@@ -13,7 +13,7 @@ from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.service import name_index
 from aspenfs.events.service.idle_watchers import IdleWatchers
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from tests.support.events.event_world import World, in_world
 
 

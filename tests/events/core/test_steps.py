@@ -5,8 +5,8 @@ from unittest.mock import patch
 from aspenfs.events.core import cluster_events, journal_reader
 from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.events.core.selection import EventSelection
-from aspenfs.kv.types import put
 from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.state_machine.types import put
 from tests.support.events.event_world import World, in_world
 
 

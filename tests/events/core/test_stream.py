@@ -20,13 +20,13 @@ from aspenfs.events.core.stream import EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.events.service.name_index import NameIndex
 from aspenfs.events.service.watch_source import EventSource
-from aspenfs.kv import commands, journal
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.types import delete, delete_range, exists, put
+from aspenfs.state_machine import commands, journal
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.types import delete, delete_range, exists, put
 from tests.support.events.event_world import ALL, World, in_world
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 @in_world

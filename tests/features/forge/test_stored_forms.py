@@ -13,7 +13,7 @@ from aspenfs.features.forge.core.tracker.importer import SourceEntry
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.authentication import identify_key
 from aspenfs.features.secrets.core.identity.index import IdentityIndex
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.features.forge.tracker_samples import ANCHOR, ISSUE, TOPIC, begin
 from tests.support.backup.backed_up import backup_of, restored, taken
 from tests.support.cluster.node_on_disk import opened
@@ -21,11 +21,11 @@ from tests.support.forge.accounts import PEOPLE, Office
 from tests.support.forge.forges import ChunksHere
 from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import ADMIN, ANN, BOB, Team
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.secrets.people import (
     believing,  # noqa: F401 – a fixture
     new_key,
 )
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 def team_on(store, chunks):

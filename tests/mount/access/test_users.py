@@ -22,7 +22,7 @@ from aspenfs.client.keys import follow_records
 from aspenfs.control import protocol, shares
 from aspenfs.features.kv.service.user_leases import NO_LEASE, USER_LEASES_MAX
 from aspenfs.host.paths import choose_socket, users_socket
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 from tests.support.mount.mounting import BIN, ROOT, Mount
 
 OWNER, MEMBER, NOBODY, GROUP = 4001, 4002, 65534, 4100

@@ -15,10 +15,10 @@ from aspenfs.cluster.peers import frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.control.protocol import decode_error
-from aspenfs.features.exports.core.credentials import ClientCredentials
-from aspenfs.features.exports.core.export import ExportPath
-from aspenfs.features.exports.core.protocol import DATA_BYTES_MAX, ID_BYTES, Attach, Reference
-from aspenfs.features.exports.service import dial
+from aspenfs.features.client_mounts.core.credentials import ClientCredentials
+from aspenfs.features.client_mounts.core.export import ExportPath
+from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ID_BYTES, Attach, Reference
+from aspenfs.features.client_mounts.service import dial
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from aspenfs.vfs.tree import Attr
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.features.exports.core import credentials
+from aspenfs.features.client_mounts.core import credentials
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper

@@ -20,8 +20,8 @@ from typing import Final
 
 import pytest
 
-from aspenfs.features.exports.core.protocol import ENTRIES_MAX, NAMES_MAX
-from aspenfs.features.exports.service.client_cache import INODES_MAX
+from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, NAMES_MAX
+from aspenfs.features.client_mounts.service.client_cache import INODES_MAX
 from tests.support.mount import cases_coherence, cases_locks, cases_paths
 from tests.support.mount.calls import Directory
 from tests.support.mount.clusters import Cluster, Node

@@ -16,8 +16,8 @@ from typing import Final
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.exports.core.protocol import SESSION_S
-from aspenfs.features.exports.service import credentials_file
+from aspenfs.features.client_mounts.core.protocol import SESSION_S
+from aspenfs.features.client_mounts.service import credentials_file
 from tests.support.mount import losses, residents
 from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node

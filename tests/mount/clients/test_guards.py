@@ -22,10 +22,10 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.peers import frames
 from aspenfs.cluster.peers.frames import PeerFrameType
-from aspenfs.features.exports.core import credentials, protocol
-from aspenfs.features.exports.core.protocol import Notice, Reference
-from aspenfs.features.exports.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
-from aspenfs.features.exports.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
+from aspenfs.features.client_mounts.core import credentials, protocol
+from aspenfs.features.client_mounts.core.protocol import Notice, Reference
+from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
+from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
 from aspenfs.features.files.core import acl
 from aspenfs.features.secrets.tree.kv import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX

@@ -6,8 +6,8 @@ import os
 import pytest
 
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.kv import records
-from aspenfs.kv.types import Record
+from aspenfs.state_machine import records
+from aspenfs.state_machine.types import Record
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.container import MOUNTED, Container
 from tests.support.mount.mounting import BIN

@@ -16,8 +16,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import pytest
 
 from aspenfs.client import Client, Op
-from aspenfs.kv.levels import SHARED_VALUES
 from aspenfs.limits import MIB
+from aspenfs.state_machine.levels import SHARED_VALUES
 from tests.support.mount import whole_readers
 from tests.support.mount.calls import error
 from tests.support.mount.clients import ClientHost, add_client, open_secrets

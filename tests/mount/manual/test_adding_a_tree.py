@@ -1,5 +1,5 @@
-"""The examples of "Adding a tree", each in a copy of the source: today's on three mounts, and that of release
-0.2.0, unchanged, on one.
+"""The examples of "Adding a tree", each in a copy of the source: today's on three mounts, and those of the
+releases, unchanged, on one.
 """
 
 import json
@@ -35,6 +35,11 @@ def copy_source(source, files, line):
     replace(source / "aspenfs/features/__init__.py", r"^\)$", f"{line})")
 
 
+def example_in(page):
+    *modules, line = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), flags=re.DOTALL)
+    return dict(module.removeprefix("# ").split("\n", 1) for module in modules), line
+
+
 def read(node, name):
     return node.run("cat", str(node.mountpoint / "notes" / name)).stdout
 
@@ -45,9 +50,7 @@ def chunks(cluster):
 
 @long_only
 def test_a_tree_in_one_folder_and_one_line(tmp_path):
-    page = (ROOT / "docs/dev/adding-a-tree.md").read_text()
-    *modules, line = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
-    files = dict(module.removeprefix("# ").split("\n", 1) for module in modules)
+    files, line = example_in("docs/dev/adding-a-tree.md")
     assert {path.rpartition("/")[0] for path in files} == {"aspenfs/features/notes"}
     copy_source(tmp_path, files, line)
     replace(tmp_path / "aspenfs/limits.py", r"^CHUNK_PIN_S = \d+", f"CHUNK_PIN_S = {PIN_S}")
@@ -84,9 +87,13 @@ def test_a_tree_in_one_folder_and_one_line(tmp_path):
         assert len(set(cluster.digests().values())) == 1
 
 
-def test_the_example_of_the_last_release_runs_unchanged(tmp_path):
-    example = (ROOT / "tests/compat/notes-0.2.0.py.txt").read_text()
-    copy_source(tmp_path, {"aspenfs/trees/notes.py": example}, '    "aspenfs.trees.notes",\n')
+@pytest.mark.parametrize(("release", "metric"), [("0.2.0", "total"), ("0.3.0", "stored")])
+def test_the_example_of_a_release_runs_unchanged(tmp_path, release, metric):
+    if release == "0.2.0":
+        example = (ROOT / "tests/compat/notes-0.2.0.py.txt").read_text()
+        copy_source(tmp_path, {"aspenfs/trees/notes.py": example}, '    "aspenfs.trees.notes",\n')
+    else:
+        copy_source(tmp_path, *example_in("tests/compat/notes-0.3.0.md.txt"))
     mount = Mount()
     mount.environment["PYTHONPATH"] = str(tmp_path)
     try:
@@ -94,7 +101,7 @@ def test_the_example_of_the_last_release_runs_unchanged(tmp_path):
         for text in (b"the key is under the mat\n", LARGE, LARGER):
             mount.aspen("notes", "put", "key", stdin=text)
             assert (mount.mountpoint / "notes/key").read_bytes() == text
-        assert "aspen_notes_total 1" in (mount.mountpoint / "cluster/metrics").read_text()
+        assert f"aspen_notes_{metric} 1" in (mount.mountpoint / "cluster/metrics").read_text()
         assert json.loads(mount.aspen("check", "--json"))["clean"]
         mount.assert_healthy()
     finally:

@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from aspenfs.features.exports.core import credentials
+from aspenfs.features.client_mounts.core import credentials
 from tests.support.mount import releases
 from tests.support.mount.mounting import BIN, Mount
 from tests.support.mount.networks import free_port

@@ -17,8 +17,8 @@ from aspenfs.cluster.state.read_view import SEALS_FROM
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
-from aspenfs.kv import commands, levels
-from aspenfs.kv.commands import Command
+from aspenfs.state_machine import commands, levels
+from aspenfs.state_machine.commands import Command
 from tests.support.mount import releases
 from tests.support.mount.mounting import Mount
 from tests.support.waiting import wait_for

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from aspenfs.host import installed
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 from tests.support.mount import forking, releases
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.delegations import ACCEPTED, held_directory

@@ -17,10 +17,10 @@ from aspenfs.cluster.members.manager import Member
 from aspenfs.cluster.peers import certificate_manager, tickets
 from aspenfs.control.command import Call
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from tests.support.cluster.node_on_disk import Node
 from tests.support.files.volumes import CALLER
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 FILES = {b"small": b"inline", b"one": random.Random(1).randbytes(300_000),
          b"two": random.Random(2).randbytes(100_000), b"twice": random.Random(1).randbytes(300_000),

@@ -13,12 +13,12 @@ from aspenfs.cluster.wal.log import Wal
 from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv import commands
-from aspenfs.kv.commands import TXN, Command
-from aspenfs.kv.types import Operation, put
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import TXN, Command
+from aspenfs.state_machine.types import Operation, put
 from tests.support.backup.backed_up import OTHER_NODE, fill
 from tests.support.cluster.node_on_disk import Node
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 HARD_STATE = (9, OTHER_NODE.to_bytes(8, "little"))
 LOGGED = {b"k/app": b"proposed there", b"k/app2": b"proposed here", b"k/last": b"of the log"}

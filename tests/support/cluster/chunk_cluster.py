@@ -22,13 +22,13 @@ from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.store import Dedup
-from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import KIB, PEER_REQUEST_BYTES_MAX
 from aspenfs.sim.disk import SimDisk
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.store import Dedup
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 from aspenfs.vfs.tree import Usage
 from tests.support.files.volumes import CALLER
 from tests.support.trees.subject import CountingEntropy

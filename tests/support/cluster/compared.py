@@ -17,11 +17,11 @@ from aspenfs.cluster.store.state_fetcher import StateFetcher
 from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.errors import PeerUnreachable
 from aspenfs.host.system import SystemClock
-from aspenfs.kv import levels, records
-from aspenfs.kv.types import Record
+from aspenfs.state_machine import levels, records
+from aspenfs.state_machine.types import Record
 from tests.support.cluster.store_cluster import StoreCluster, grown
 from tests.support.cluster.transfer_wire import End, Wire
-from tests.support.kv.subject import FakeEntropy
+from tests.support.state_machine.subject import FakeEntropy
 from tests.support.waiting import until
 
 PLENTY = 1 << 40

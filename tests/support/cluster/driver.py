@@ -10,9 +10,9 @@ import trio
 
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import NoSpace
-from aspenfs.kv.apply import state_hash
-from aspenfs.kv.types import Operation, append, delete, merge, put
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.apply import state_hash
+from aspenfs.state_machine.types import Operation, append, delete, merge, put
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 SEGMENT_BYTES = 1 << 16
 SECONDS_MAX = 30

@@ -5,7 +5,7 @@ from typing import Any
 import trio
 import trio.testing
 
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 
 
 class Member:

@@ -15,7 +15,7 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.vfs.tree import Usage
 from tests.support.files.volumes import CALLER
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 class Node:

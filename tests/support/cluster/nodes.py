@@ -19,7 +19,7 @@ from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.host import identity
 from aspenfs.host.identity import Incarnation, NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 from tests.support.waiting import until, wait_for
 
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()

@@ -12,8 +12,8 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.transfer.server import Handler
 from aspenfs.errors import PeerUnreachable
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import PEER_REQUEST_BYTES_MAX
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
 ITEMS = 3_000
 META: Mapping[str, bytes] = {TERM: (3).to_bytes(8, "big"), CONFIGURATION: b"who votes"}

@@ -26,17 +26,17 @@ from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.engine import Engine
-from aspenfs.kv.levels import DELEGATIONS
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.speculative.writes import SpeculativeWrites
-from aspenfs.kv.state import Outcome
-from aspenfs.kv.store import Dedup, Observer
-from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
-from aspenfs.kv.watch import Watcher
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.levels import DELEGATIONS
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.speculative.writes import SpeculativeWrites
+from aspenfs.state_machine.state import Outcome
+from aspenfs.state_machine.store import Dedup, Observer
+from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
+from aspenfs.state_machine.watch import Watcher
 from aspenfs.vfs.tree import Usage
 from tests.support.coherence.peers import HostPeers
 from tests.support.files.volumes import MemoryChunks

@@ -16,7 +16,7 @@ from aspenfs.control.command import Command, Handler
 from aspenfs.control.server import ControlServer
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.state_machine.memory_store import MemoryStore
 
 DEADLINE_SECONDS = 20
 CLIENT = b"test-client-0001"

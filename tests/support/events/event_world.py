@@ -11,10 +11,10 @@ from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
-from aspenfs.kv import journal
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Operation, Record
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine import journal
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import Operation, Record
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 ALL = EventSelection()
 

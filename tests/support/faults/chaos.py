@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from aspenfs.kv.types import prefix_end
 from aspenfs.sim.consistency import history, linearizability
 from aspenfs.sim.consistency.history import NEVER, HistoryOperation
 from aspenfs.sim.consistency.models import AppendListModel, DirectoryModel, RegisterModel, SequentialModel
@@ -30,6 +29,7 @@ from aspenfs.sim.consistency.revisions import (
     check_answers,
     check_watch,
 )
+from aspenfs.state_machine.types import prefix_end
 from tests.support.faults.chaos_clients import PREFIX, THE_END, Job
 from tests.support.faults.chaos_faults import Fault, Nemesis
 from tests.support.mount.clusters import Cluster, Ended

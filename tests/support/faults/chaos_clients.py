@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from aspenfs.kv.types import prefix_end
 from aspenfs.sim.consistency.history import CallHistory, HistoryCall
+from aspenfs.state_machine.types import prefix_end
 
 KEYS: Final = 4  # of an epoch
 PREFIX: Final = b"chaos/"

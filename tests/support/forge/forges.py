@@ -10,10 +10,10 @@ import trio
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Compare, Operation, TxnResult
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 from tests.support.forge.gits import git
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 class ChunksHere:

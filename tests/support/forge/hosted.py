@@ -17,7 +17,7 @@ from aspenfs.features.forge.service.pack_verification import DiskSource
 from tests.support.forge.forges import ChunksHere, forge
 from tests.support.forge.gits import git
 from tests.support.forge.packs import hex_of, loose_of, pack_of
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 
 def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

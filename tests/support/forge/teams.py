@@ -15,10 +15,10 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.update import RefChange, RefUpdateResult, change_refs
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.tracker.tracker import Merger
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import TxnResult
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import TxnResult
 from tests.support.forge.forges import Bytes, ChunksHere
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 MAIN, FOR_MAIN = "refs/heads/main", "refs/for/main"
 # ann, bob and cy are writers.

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 NOW, DAY = datetime.fromtimestamp(FakeClock().time_ns() // 10**9, UTC), timedelta(days=1)
 CA = x509.BasicConstraints(True, None)

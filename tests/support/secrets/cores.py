@@ -10,8 +10,8 @@ from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
 from aspenfs.features.secrets.core.system.status import ALONE, NodeDescription
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.memory_store import MemoryStore
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 ROOT = CallerCredentials(uid=0, gid=0)
 

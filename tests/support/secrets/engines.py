@@ -15,8 +15,8 @@ from aspenfs.features.secrets.core.request import (
 )
 from aspenfs.features.secrets.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.storage import SealedStorage
-from aspenfs.kv.memory_store import MemoryStore
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 class Bench(NamedTuple):

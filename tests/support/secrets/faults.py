@@ -7,8 +7,8 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import EQUAL, compare_mod_revision
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision
 from tests.support.secrets.cores import Secrets
 
 # dropped, applied, late: NoQuorum, and the commit happens never, at once, or in `deliver`.

@@ -17,7 +17,7 @@ from aspenfs.features.secrets.core.identity.index import IdentityIndex
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.ssh.keys import public_text
 from aspenfs.host.accounts import HostAccount, find_account
-from aspenfs.kv.levels import LOGINS
+from aspenfs.state_machine.levels import LOGINS
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.memory_trail import Trail
 

@@ -11,10 +11,10 @@ from aspenfs import errors
 from aspenfs.features.topics.core import check
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.maintenance import TopicMaintenance
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.watch import Signal
 from tests.support.forge.forges import ChunksHere
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 class Node:

@@ -8,8 +8,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.listings import Listings
 from aspenfs.vfs.tree import Attr, Invalidation, OpenFile, SetAttr, Tree
 

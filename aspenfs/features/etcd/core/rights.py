@@ -7,8 +7,8 @@ that all its possible keys have, so the answer does not depend on which keys exi
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import KEY_BYTES_MAX
+from aspenfs.state_machine.types import prefix_end
 
 PATH, PREFIX, LEASED = "path", "prefix", "leased"
 

@@ -15,7 +15,7 @@ from aspenfs.features.etcd.core.status import EtcdError, StatusCode
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.features.etcd.service.keys import KeyService
 from aspenfs.features.etcd.service.watches import watch
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 
 _SESSION_TTL_MS: Final = 60_000  # of the lease that a contender without one gets, as in etcd
 

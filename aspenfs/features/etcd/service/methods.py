@@ -14,10 +14,10 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, ItemSubscription
 from aspenfs.features.kv.service.rpc import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
-from aspenfs.kv import history, leases
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import Event, Record
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
+from aspenfs.state_machine import history, leases
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import Event, Record
 
 _STEP_KEYS: Final = 128  # that a range reads before other tasks run
 _FAST_BYTES_MAX: Final = 4_096  # of a value on the fast path, whose answers must be small

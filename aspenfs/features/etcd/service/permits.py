@@ -10,8 +10,8 @@ from aspenfs.features.etcd.core import rights
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
-from aspenfs.kv import leases
-from aspenfs.kv.keys import KEYS
+from aspenfs.state_machine import leases
+from aspenfs.state_machine.keys import KEYS
 
 _CERT_LOGIN: Final = "auth/cert/login"
 

@@ -24,10 +24,11 @@ from aspenfs.features.files.core.layout import (
     xattr_key,
 )
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.limits import XATTR_BYTES_MAX, XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Edit,
@@ -42,7 +43,6 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.limits import XATTR_BYTES_MAX, XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX
 
 NAMESPACES: Final = (b"user.", b"trusted.", b"security.")
 PERMISSIONS: Final = 0o7777

@@ -9,7 +9,7 @@ from typing import Final
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.types import Event, prefix_end
+from aspenfs.state_machine.types import Event, prefix_end
 
 _ROWS_A_STEP: Final = 500
 _DEPTH_MAX: Final = 100  # directories of a path; a deeper one begins with an inode number

@@ -20,10 +20,10 @@ from aspenfs.features.files.core.delegations import grants, ids
 from aspenfs.features.files.core.layout import Extent, Inode, dirent_key, inode_key, orphan_key
 from aspenfs.features.files.core.quotas import check
 from aspenfs.features.files.core.trash import rows as trash_rows
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.state import Scannable
-from aspenfs.kv.types import Operation, Record, add, delete, merge, patch, prefix_end, put
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.state import Scannable
+from aspenfs.state_machine.types import Operation, Record, add, delete, merge, patch, prefix_end, put
 
 LOST_AND_FOUND = b"lost+found"
 DIRECTORY: Final = stat.S_IFDIR >> 12

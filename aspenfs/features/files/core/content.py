@@ -32,9 +32,17 @@ from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.rows import growth_charges
 from aspenfs.features.files.core.read_ahead import ReadAhead
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import (
+    CHUNK_FETCH_AHEAD_BYTES,
+    CHUNK_FETCH_AHEAD_MAX,
+    FILE_BYTES_MAX,
+    MIB,
+    SMALL_CHUNK_BYTES,
+    TXN_OPS_MAX,
+)
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Operation,
     add,
@@ -44,14 +52,6 @@ from aspenfs.kv.types import (
     merge,
     patch,
     put,
-)
-from aspenfs.limits import (
-    CHUNK_FETCH_AHEAD_BYTES,
-    CHUNK_FETCH_AHEAD_MAX,
-    FILE_BYTES_MAX,
-    MIB,
-    SMALL_CHUNK_BYTES,
-    TXN_OPS_MAX,
 )
 
 # Limits on what one transaction frees; the first one reached ends the step.

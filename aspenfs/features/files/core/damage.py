@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import DIRECTORY
-from aspenfs.kv import keys, snapshots
-from aspenfs.kv.keys import KEYS, pack_u64
-from aspenfs.kv.state import Scannable
-from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
+from aspenfs.state_machine import keys, snapshots
+from aspenfs.state_machine.keys import KEYS, pack_u64
+from aspenfs.state_machine.state import Scannable
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Record, prefix_end
 
 _DEPTH_MAX: Final = 4096
 _NO_CHUNK: Final = bytes(32)

@@ -11,7 +11,7 @@
     f/l <id> <host>     locks     the host's held and requested locks on this file (`locks/rows.py`)
     f/k <host>          kept      the host keeps its locks outside the store (`locks/rows.py`)
     f/g <number>        grant     the holder of the inodes with this delegation id (`delegations/grants.py`)
-    f/w <host>          writer    how much of the node's work is committed (`kv/speculative/writers.py`)
+    f/w <host>          writer    how much of the node's work is committed (`speculative/writers.py`)
     f/b digest          chunk     its reference count (`chunks/core/rows.py`)
     f/n                 counter   the last inode id handed out to a host, i64
     f/u                 usage     number of inodes, i64

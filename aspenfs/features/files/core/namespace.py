@@ -46,9 +46,10 @@ from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER, Remover
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import LINKS_MAX, NAME_BYTES_MAX, SYMLINK_BYTES_MAX
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Edit,
@@ -67,7 +68,6 @@ from aspenfs.kv.types import (
     put,
     range_empty,
 )
-from aspenfs.limits import LINKS_MAX, NAME_BYTES_MAX, SYMLINK_BYTES_MAX
 
 SYMLINK: Final = stat.S_IFLNK >> 12
 

@@ -40,8 +40,8 @@ from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.session import HOLDS_A_STEP, MountSession, PeerSession
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.speculative.writes import PROVISIONAL
-from aspenfs.kv.types import (
+from aspenfs.state_machine.speculative.writes import PROVISIONAL
+from aspenfs.state_machine.types import (
     EQUAL,
     GREATER,
     Compare,

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.store import Store
 from aspenfs.vfs.tasks import Tasks
 
 

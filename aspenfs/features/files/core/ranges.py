@@ -32,8 +32,8 @@ from aspenfs.features.files.core.layout import (
 from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import NEW_CHUNKS_MAX, FileWriter, WritePiece
-from aspenfs.kv.types import Operation, add, merge, patch
 from aspenfs.limits import CHUNK_BYTES_MAX, COPY_BYTES_MAX, FILE_BYTES_MAX
+from aspenfs.state_machine.types import Operation, add, merge, patch
 
 # Holes are reported in whole blocks, as on a local disk: a program with O_DIRECT reads on where a hole ends.
 BLOCK_BYTES: Final = 4096

@@ -28,9 +28,9 @@ from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode, chec
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.transaction import Transaction
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Edit,
     absent,

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX, KIB
+from aspenfs.state_machine.watch import Signal
 
 KEPT_BYTES_MAX: Final = 64 * KIB  # of one write: pages are smaller, and a copy would slow large streams
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from aspenfs.chunks.core import references, rows
 from aspenfs.features.files.core import layout, scopes
-from aspenfs.kv.schema import RowSchema
+from aspenfs.state_machine.schema import RowSchema
 
 SCHEMA: Final = RowSchema(
     reference_prefix=rows.CHUNK_PREFIX,

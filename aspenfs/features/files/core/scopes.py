@@ -13,9 +13,9 @@ from collections.abc import Set
 from typing import Final
 
 from aspenfs.features.files.core import layout
-from aspenfs.kv import commands
-from aspenfs.kv.commands import Command
-from aspenfs.kv.types import ADD, DELETE_RANGE, GET, MERGE, PATCH, RANGE, Edit, Operation
+from aspenfs.state_machine import commands
+from aspenfs.state_machine.commands import Command
+from aspenfs.state_machine.types import ADD, DELETE_RANGE, GET, MERGE, PATCH, RANGE, Edit, Operation
 
 _FILES_START, _FILES_END = b"f/", b"f0"
 _BY_INODE: Final = frozenset((

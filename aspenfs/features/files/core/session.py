@@ -21,8 +21,9 @@ from aspenfs.features.files.core.layout import (
     session_key,
 )
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import HANDOVER_TTL_MS, LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS, SESSION_TTL_MS
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Event,
@@ -35,7 +36,6 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.limits import HANDOVER_TTL_MS, LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS, SESSION_TTL_MS
 
 HOLDS_A_STEP: Final = 96  # hold rows that one transaction puts or takes away, a compare and an operation each
 _NS_PER_MS: Final = 1_000_000

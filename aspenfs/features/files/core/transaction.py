@@ -4,8 +4,8 @@ from aspenfs.chunks.core.references import References
 from aspenfs.features.files.core.layout import HAS_XATTRS, USAGE_KEY, XATTR_PREFIX, Inode, inode_key
 from aspenfs.features.files.core.quotas.rows import NOTHING, QuotaAmount, limits_key, weight
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import (
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,

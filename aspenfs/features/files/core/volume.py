@@ -20,8 +20,9 @@ from aspenfs.features.files.core.delegations.manager import Delegations
 from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.accounting import QuotaAccounting
 from aspenfs.features.files.core.quotas.rows import NO_CHARGES, Charges
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.seams import Clock, PeerRequests
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,
@@ -33,7 +34,6 @@ from aspenfs.kv.types import (
     merge,
     put,
 )
-from aspenfs.seams import Clock, PeerRequests
 from aspenfs.vfs.ledger import Tables, plain_table
 from aspenfs.vfs.tasks import Tasks
 

@@ -33,8 +33,15 @@ from aspenfs.features.files.core.layout import (
 from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.rows import growth_charges
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import (
+    CHUNK_BYTES_MAX,
+    FILE_BYTES_MAX,
+    INLINE_EXTENT_BYTES_MAX,
+    INLINE_WRITE_BYTES_MAX,
+    MIB,
+)
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     PUT,
     Edit,
@@ -45,13 +52,6 @@ from aspenfs.kv.types import (
     merge,
     patch,
     put,
-)
-from aspenfs.limits import (
-    CHUNK_BYTES_MAX,
-    FILE_BYTES_MAX,
-    INLINE_EXTENT_BYTES_MAX,
-    INLINE_WRITE_BYTES_MAX,
-    MIB,
 )
 
 INLINE_BYTES_MAX: Final = MIB // 2  # of one transaction, plus the remains of extents that its last piece cuts

@@ -12,9 +12,9 @@ from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.events.service.name_index import NameIndex
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import DIRENT_PREFIX, EXTENT_PREFIX, INODE_PREFIX, XATTR_PREFIX, Inode
-from aspenfs.kv.journal import JournalEntry
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.journal import JournalEntry
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.store import Store
 from aspenfs.text import json_bytes
 
 _KINDS: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}

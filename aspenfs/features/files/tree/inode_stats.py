@@ -12,8 +12,8 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.attributes import AttributeOperations
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.types import Record
 from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.state_machine.types import Record
 from aspenfs.vfs.tree import Attr, SetAttr
 
 DAY_NS: Final = 24 * 3600 * 10**9

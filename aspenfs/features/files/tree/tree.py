@@ -30,10 +30,10 @@ from aspenfs.features.files.tree.open_files import OpenFiles, closes_later
 from aspenfs.features.files.tree.quota import within_quota
 from aspenfs.features.files.tree.removers import Removers
 from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Event, Record
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event, Record
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group

@@ -18,8 +18,8 @@ from aspenfs.features.files.core.replay import KEPT_BYTES_MAX, WriteReplay
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
-from aspenfs.kv.speculative.writes import EpochEnd
 from aspenfs.limits import LOST_INODES_MAX
+from aspenfs.state_machine.speculative.writes import EpochEnd
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile
 

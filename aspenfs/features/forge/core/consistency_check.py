@@ -31,8 +31,8 @@ from aspenfs.features.forge.core.tracker.items import (
     ItemComment,
     TrackerItem,
 )
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, Record, delete, max_, merge, patch, prefix_end, put
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, Record, delete, max_, merge, patch, prefix_end, put
 
 Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, Record]]]
 Get = Callable[[bytes], Record | None]

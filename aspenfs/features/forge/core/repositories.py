@@ -25,9 +25,10 @@ from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
 from aspenfs.features.forge.core.tracker.waiting import WaitingIndex
 from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.core.validation import check_line
-from aspenfs.kv import levels
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Event,
@@ -40,7 +41,6 @@ from aspenfs.kv.types import (
     put,
     range_empty,
 )
-from aspenfs.seams import Clock, Entropy
 
 # Release 0.1.0 finds no row that names the chunks of packs, so its `aspen check --repair` would free them.
 LEVEL: Final = levels.FIRST + 1

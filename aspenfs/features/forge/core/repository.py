@@ -20,10 +20,10 @@ from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.refs import packed
 from aspenfs.features.forge.core.rows import LOOSE, OBJECT_BYTES, PACK, StorageRecord
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Event, compare_mod_revision, exists, prefix_end
 from aspenfs.limits import MIB
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Compare, Event, compare_mod_revision, exists, prefix_end
 
 INDEX_BYTES_MAX: Final = 64 * MIB  # of one repository's indexes in memory, besides the largest one
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.kv.types import Record
+from aspenfs.state_machine.types import Record
 
 KEYSPACE: Final = b"g/"
 NAME: Final = KEYSPACE + b"n"  # name of a repository -> its id

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Compare, Operation, compare_mod_revision
 
 # An attempt fails only because another transaction succeeded, so this many must overtake one caller.
 ATTEMPTS_MAX: Final = 500

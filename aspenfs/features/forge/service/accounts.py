@@ -18,7 +18,7 @@ from aspenfs.features.secrets.core.identity.ssh_keys import TITLE_CHARS_MAX, rea
 from aspenfs.features.secrets.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.levels import LOGINS
+from aspenfs.state_machine.levels import LOGINS
 
 PATH: Final = "forge-account"  # and one of `PARTS`
 PARTS: Final = ("profile", "keys", "tokens")

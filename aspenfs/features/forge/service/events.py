@@ -15,8 +15,8 @@ from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.events.service.name_index import NameIndex
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.tracker import items
-from aspenfs.kv.journal import Change, JournalEntry
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.journal import Change, JournalEntry
+from aspenfs.state_machine.store import Store
 from aspenfs.text import json_bytes
 
 _ID_END: Final = len(rows.REF) + rows.ID_BYTES

@@ -32,9 +32,9 @@ from aspenfs.features.forge.service.repack import (
 )
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.scratch import ScratchRepository, scratch_in
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import prefix_end
 from aspenfs.seams import Clock
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import prefix_end
 
 log = logging.getLogger(__name__)
 

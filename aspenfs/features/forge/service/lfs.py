@@ -16,9 +16,9 @@ from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.git_process import capture_git
-from aspenfs.kv import levels
 from aspenfs.limits import CHUNK_BYTES_MAX, GIB, KIB
 from aspenfs.seams import Clock
+from aspenfs.state_machine import levels
 
 _INLINE_BYTES: Final = 64 * KIB  # hashing that much takes less time than a thread's turn
 _QUEUED_CHUNKS: Final = 4  # wait for the hash, so that its thread works while a part is committed

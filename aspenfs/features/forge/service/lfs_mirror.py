@@ -14,9 +14,9 @@ from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.pack_cache import check_room, while_room_lasts
 from aspenfs.features.forge.service.pack_verification import DiskSource
 from aspenfs.features.forge.service.scratch import scratch_in
-from aspenfs.kv import levels
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.state_machine import levels
 
 
 class LfsMirror:

@@ -30,8 +30,8 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.lfs_mirror import LfsMirror
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import scratch_in
-from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
 from aspenfs.limits import MIB
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core.objects.storage import StoredBytes
 from aspenfs.features.forge.core.rows import read_storage_record
-from aspenfs.kv.store import Store
 from aspenfs.limits import GIB, MIB, RESERVE_BYTES
+from aspenfs.state_machine.store import Store
 
 BYTES_MAX: Final = 32 * GIB
 FREE_SHARE: Final = 4  # the cache keeps a quarter of the space that would be free without it

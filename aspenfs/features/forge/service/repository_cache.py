@@ -27,8 +27,8 @@ from aspenfs.features.forge.service.pack_cache import (
     disk_errors,
     write_part,
 )
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
+from aspenfs.state_machine.types import prefix_end
 
 log = logging.getLogger(__name__)
 

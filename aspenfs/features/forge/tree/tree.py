@@ -18,7 +18,7 @@ from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, Mounte
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedFile, describe
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.mount import Mount

@@ -16,9 +16,9 @@ from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.features.hooks.core.toml_table import TomlTable
 from aspenfs.features.topics.core import model
-from aspenfs.kv import levels
 from aspenfs.limits import KIB
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
+from aspenfs.state_machine import levels
 
 FILE_BYTES_MAX: Final = 16 * KIB
 ATTEMPTS_MAX: Final = 1_000_000

@@ -17,8 +17,8 @@ from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import RetryPolicy
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.core.rows import DEAD, HISTORY, OWNER, PROGRESS, HookProgress
-from aspenfs.kv.types import EQUAL, Operation, compare_mod_revision, delete, put
 from aspenfs.limits import KIB
+from aspenfs.state_machine.types import EQUAL, Operation, compare_mod_revision, delete, put
 
 OUTPUT_BYTES_MAX: Final = 4 * KIB  # of an attempt
 _ERROR_CHARS_MAX: Final = 400

@@ -15,9 +15,9 @@ from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.events.core.stream import FOLLOWERS, EventStream
 from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, Record, absent, delete, delete_range, prefix_end, put
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, Record, absent, delete, delete_range, prefix_end, put
 
 
 class HookRegistry:

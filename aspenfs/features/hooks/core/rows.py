@@ -7,7 +7,7 @@ from typing import Final
 
 import msgpack
 
-from aspenfs.kv.types import EQUAL, Compare, Record, compare_mod_revision
+from aspenfs.state_machine.types import EQUAL, Compare, Record, compare_mod_revision
 
 KEYSPACE: Final = b"h/"
 DECLARATION: Final = b"h/d/"

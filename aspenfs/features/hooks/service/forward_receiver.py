@@ -29,8 +29,8 @@ from aspenfs.features.hooks.service import forward
 from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.resources import Resources
 from aspenfs.host import identity
-from aspenfs.kv.types import absent, delete, exists, prefix_end, put
 from aspenfs.limits import MIB, PEER_ADDRESSES_MAX, PEER_HANDSHAKE_S
+from aspenfs.state_machine.types import absent, delete, exists, prefix_end, put
 
 log = logging.getLogger(__name__)
 

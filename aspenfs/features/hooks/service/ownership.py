@@ -15,8 +15,8 @@ import trio
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.rows import DECLARATION, OWNER
 from aspenfs.host.supervisor import GRACE_S
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, put
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, exists, put
 
 BEAT_S: Final = 1.5
 TRUST_S: Final = 7.0

@@ -15,7 +15,7 @@ from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 
 if TYPE_CHECKING:
     from aspenfs.features.hooks.service.scheduler import HookScheduler

@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.cluster_status.tree.tree import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
-from aspenfs.features.status.tree.tree import SUBDIRECTORY
 from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount

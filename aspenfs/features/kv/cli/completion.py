@@ -8,7 +8,7 @@ from click.shell_completion import CompletionItem
 from aspenfs.console.options import COMPLETIONS_MAX, completion_client
 from aspenfs.console.output import escape_bytes
 from aspenfs.errors import AspenError
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 
 
 class KeyParam(click.ParamType[str]):

@@ -35,8 +35,8 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.host import user_files
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import CONTROL_DELETE_KEYS, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.text import json_bytes
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from aspenfs.host import strict_json
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.text import from_json_bytes
 
 Body = dict[str, Any]

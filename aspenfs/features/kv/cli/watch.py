@@ -12,7 +12,7 @@ from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import NATURAL, base64_option, key_bytes, record_json
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.text import json_bytes
 
 _VALUE_SHOWN_MAX = 200  # characters, on a line for people

@@ -8,8 +8,8 @@ import trio
 from aspenfs.features.kv.tree import locks
 from aspenfs.features.kv.tree.inodes import FileInode, creation, number_of
 from aspenfs.features.kv.tree.key_space import KeySpace
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import prefix_end
 
 _KEYS_A_STEP: Final = 64
 

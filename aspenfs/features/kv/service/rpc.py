@@ -20,11 +20,6 @@ from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.files.core.locks.keys import SESSION_PREFIX
 from aspenfs.features.kv.tree.attributes import stamp
-from aspenfs.kv import types
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.store import Dedup, Store
-from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,
@@ -35,6 +30,11 @@ from aspenfs.limits import (
     TXN_OPS_MAX,
 )
 from aspenfs.seams import Clock
+from aspenfs.state_machine import types
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.store import Dedup, Store
+from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
 
 CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
 KEYS_END = types.prefix_end(KEYS)

@@ -14,9 +14,9 @@ from aspenfs.control.command import Call, Handler
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.service.rpc import int_param
 from aspenfs.host.local_user import MountView
-from aspenfs.kv.keys import LEASE_OWNERS, pack_u64
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import prefix_end, put
+from aspenfs.state_machine.keys import LEASE_OWNERS, pack_u64
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import prefix_end, put
 
 NO_LEASE: Final = NUMBER_MAX  # a transaction names it in order to fail
 USER_LEASES_MAX: Final = 256

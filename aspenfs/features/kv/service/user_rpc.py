@@ -24,11 +24,11 @@ from aspenfs.features.kv.service.user_leases import NO_LEASE, UserLeases
 from aspenfs.features.kv.service.user_txn import READ_BYTES_MAX, UserTransaction
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
 from aspenfs.host.local_user import LocalUser
-from aspenfs.kv import types
-from aspenfs.kv.keys import KEYS, LEASE_OWNERS
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import Batch, Compare, Operation, TxnResult
 from aspenfs.limits import CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS, STORE_KEY_BYTES_MAX
+from aspenfs.state_machine import types
+from aspenfs.state_machine.keys import KEYS, LEASE_OWNERS
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import Batch, Compare, Operation, TxnResult
 from aspenfs.text import from_json_bytes
 
 _DELETE_KEYS: Final = 32  # in one step of a deletion by prefix

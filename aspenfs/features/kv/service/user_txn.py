@@ -15,10 +15,10 @@ from aspenfs.features.kv.tree.key_space import MARKERS, no_directory
 from aspenfs.features.kv.tree.paths import is_continuation, levels
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
 from aspenfs.host.local_user import LocalUser
-from aspenfs.kv import txn, types
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import EQUAL, Compare, Operation, Record
 from aspenfs.limits import MIB
+from aspenfs.state_machine import txn, types
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import EQUAL, Compare, Operation, Record
 from aspenfs.vfs.tree import NumberedCaller
 
 READ_BYTES_MAX: Final = 8 * MIB  # of the values that one transaction names, in all

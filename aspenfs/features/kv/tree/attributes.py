@@ -20,16 +20,8 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.host.local_user import Ownership
-from aspenfs.kv.types import (
-    Attributes,
-    Operation,
-    Record,
-    append,
-    cut,
-    merge,
-    set_attributes,
-)
 from aspenfs.limits import ATTRIBUTE_BYTES_MAX
+from aspenfs.state_machine.types import Attributes, Operation, Record, append, cut, merge, set_attributes
 from aspenfs.vfs.tree import Attr, SetAttr
 
 MODE: Final = "mode"

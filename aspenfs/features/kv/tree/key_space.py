@@ -30,9 +30,11 @@ from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
 from aspenfs.features.kv.tree.recent_edits import RecentEdits
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
+from aspenfs.seams import Clock
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     NO_ATTRIBUTES,
     Compare,
     Event,
@@ -47,8 +49,6 @@ from aspenfs.kv.types import (
     range_empty,
     set_attributes,
 )
-from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
-from aspenfs.seams import Clock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller
 

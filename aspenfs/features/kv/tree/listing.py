@@ -20,9 +20,9 @@ from aspenfs.features.kv.tree.paths import (
     first_piece,
     is_continuation,
 )
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import Record
 from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import Record
 
 Position = tuple[bytes, int]  # component and one of:
 _VALUE, _WHOLE, _CONTINUED = -1, 0, 1

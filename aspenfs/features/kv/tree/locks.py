@@ -13,8 +13,8 @@ from aspenfs import errors
 from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.kv.tree.inodes import FileInode
-from aspenfs.kv.types import Compare
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.types import Compare
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 
 KEYS: Final = 2 << 48  # above the numbers of inodes of files/

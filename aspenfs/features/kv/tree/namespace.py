@@ -16,10 +16,11 @@ from aspenfs.features.kv.tree.key_space import (
     together,
 )
 from aspenfs.features.kv.tree.paths import VALUE_NAME, is_continuation
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.merge import changed_attributes
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import SYMLINK_BYTES_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.merge import changed_attributes
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Record,
@@ -31,7 +32,6 @@ from aspenfs.kv.types import (
     put,
     range_empty,
 )
-from aspenfs.limits import SYMLINK_BYTES_MAX
 from aspenfs.vfs.tree import Caller
 
 Resolved = tuple[FileInode, Record] | DirectoryInode

@@ -14,11 +14,12 @@ from aspenfs.features.kv.tree import provisional
 from aspenfs.features.kv.tree.attributes import CTIME, ORIGIN, edit_stamp, is_edited, origin_of, stamp, times
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.levels import SHARED_VALUES
-from aspenfs.kv.merge import apply_edits
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import KIB, VALUE_BYTES_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.levels import SHARED_VALUES
+from aspenfs.state_machine.merge import apply_edits
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Attributes,
     Edit,
@@ -31,7 +32,6 @@ from aspenfs.kv.types import (
     patch,
     set_attributes,
 )
-from aspenfs.limits import KIB, VALUE_BYTES_MAX
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import is_write_back, must_append_whole
 from aspenfs.vfs.values.files import O_DRAFT, KeyFile, Value

@@ -9,8 +9,8 @@ from aspenfs.features.kv.tree.attributes import OPENED, directory_ownership
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart, no_directory, together
 from aspenfs.features.kv.tree.namespace import resolve
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.types import NO_ATTRIBUTES, Attributes, Record, absent, put
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Record, absent, put
 from aspenfs.vfs.tree import Caller
 
 

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import CTIME, MTIME
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Attributes
 from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Attributes
 
 EDITS_KEPT: Final = 16 * REQUESTS_IN_FLIGHT_MAX  # far more than can begin while one waits for its commit
 

@@ -23,9 +23,10 @@ from aspenfs.features.kv.tree.key_space import (
 )
 from aspenfs.features.kv.tree.namespace import Resolved, nothing_in, resolve
 from aspenfs.features.kv.tree.paths import is_continuation, levels, place_of
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import (
+from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Event,
@@ -38,7 +39,6 @@ from aspenfs.kv.types import (
     put,
     range_empty,
 )
-from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 
 RENAME_KEYS_MAX: Final = 58  # each takes up to two compares and two operations

@@ -26,13 +26,13 @@ from aspenfs.features.kv.tree.paths import levels
 from aspenfs.features.kv.tree.rename import follow_renames, rename
 from aspenfs.features.kv.tree.rights import KeyRights
 from aspenfs.host.local_user import MountView
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Event, Operation, Record, cut, exists, merge, set_attributes
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event, Operation, Record, cut, exists, merge, set_attributes
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_create_race, check_setattr

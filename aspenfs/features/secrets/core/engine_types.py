@@ -7,9 +7,9 @@ from aspenfs.features.secrets.core.executor import Executor
 from aspenfs.features.secrets.core.mounts import EngineMount, Tuning
 from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperation
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.levels import FIRST
-from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import FIRST
+from aspenfs.state_machine.store import Store
 
 Options = Mapping[str, str]
 

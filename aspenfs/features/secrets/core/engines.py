@@ -9,7 +9,7 @@ from aspenfs.features.secrets.core.plain_keys import MOUNT, PlainKeys
 from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.transit import TransitEngine
-from aspenfs.kv.levels import SSH_ENGINE
+from aspenfs.state_machine.levels import SSH_ENGINE
 
 ENGINES: Final = {
     "kv": EngineType(

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import prefix_end
 
 
 def names_below(store: Store, parent: bytes, after: str, limit: int) -> list[str]:

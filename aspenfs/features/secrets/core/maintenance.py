@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth import lockout
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END, SealedStorage, split_row_key, term_of
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import EQUAL, compare_mod_revision, put
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
 
 if TYPE_CHECKING:
     from aspenfs.features.secrets.core.router import AccessCore

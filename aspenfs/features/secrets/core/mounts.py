@@ -14,8 +14,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.request import SecretsEngine
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.seams import Entropy
+from aspenfs.state_machine.retry import Retry
 
 TABLE: Final = "mounts"
 STORAGE_BYTES: Final = 8

@@ -21,9 +21,9 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Record, delete, put
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Record, delete, put
 
 MOUNT: Final = EngineMount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 

@@ -6,8 +6,8 @@ Opening one secret makes the kernel send five requests for the same paths and th
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-from aspenfs.kv.store import Store
 from aspenfs.lru import Lru
+from aspenfs.state_machine.store import Store
 
 Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")

@@ -40,8 +40,8 @@ from aspenfs.features.secrets.core.system.engine import SystemEngine
 from aspenfs.features.secrets.core.system.status import ALONE, NodeDescription, SystemStatus
 from aspenfs.features.secrets.core.target import RequestTarget
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.store import Store
 
 _SEALED: Final = {route.path: route for route in routes.SEALED}
 

@@ -18,9 +18,18 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from aspenfs import errors, limits
 from aspenfs.features.secrets.core.listing import names_below
 from aspenfs.features.secrets.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Operation, Record, compare_mod_revision, delete, prefix_end, put
 from aspenfs.seams import Entropy
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    Record,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+)
 
 ENTRIES: Final = b"s/e/"
 ENTRIES_END: Final = prefix_end(ENTRIES)

@@ -38,9 +38,9 @@ from aspenfs.features.secrets.core.request import (
 )
 from aspenfs.features.secrets.core.seal.state import Seal
 from aspenfs.features.secrets.core.storage import SealedStorage
-from aspenfs.kv.levels import POLICY_SYNTAX
-from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import POLICY_SYNTAX
+from aspenfs.state_machine.store import Store
 
 DROPPED_ROWS: Final = limits.TXN_OPS_MAX  # by one commit
 SYSTEM: Final = EngineMount("sys", "system", "0000000000000000", "this system itself")

@@ -14,7 +14,7 @@ from aspenfs.features.secrets.core.kv.rows import METADATA, VALUES
 from aspenfs.features.secrets.core.mounts import STORAGE_BYTES, EngineMount
 from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.storage import ENTRIES
-from aspenfs.kv.journal import Change, JournalEntry
+from aspenfs.state_machine.journal import Change, JournalEntry
 
 _PATH_AT: Final = len(ENTRIES) + STORAGE_BYTES
 

@@ -36,7 +36,7 @@ from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, OpenWriters, SecretWriter, WrittenView
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.ledger import Tables, plain_table

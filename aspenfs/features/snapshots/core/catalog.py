@@ -1,4 +1,4 @@
-"""Lists, finds, takes and deletes snapshots. Each is one row (`kv/snapshots.py`).
+"""Lists, finds, takes and deletes snapshots. Each is one row (`state_machine/snapshots.py`).
 
 Row: v/n, name -> msgpack of its time in ns and the period of the schedule that has taken it, or "".
 """
@@ -13,11 +13,12 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.snapshots.core.times import parse_time_ns
-from aspenfs.kv.as_of import AsOf
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.snapshots import DELETED, LEVEL, NAMED, list_key
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.seams import Clock
+from aspenfs.state_machine.as_of import AsOf
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.snapshots import DELETED, LEVEL, NAMED, list_key
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,
@@ -30,7 +31,6 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.seams import Clock
 
 SNAPSHOTS_MAX: Final = 1_000  # each node reads all their rows when one comes or goes
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,127}")

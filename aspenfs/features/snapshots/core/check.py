@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 
 from aspenfs.features.check import Problem
 from aspenfs.features.snapshots.core.catalog import unpack
-from aspenfs.kv import snapshots
-from aspenfs.kv.snapshots import DELETED, KEPT, KEPT_AT, NAMED, holders, split_kept_key
-from aspenfs.kv.state import Scannable
-from aspenfs.kv.types import Record, delete, prefix_end
+from aspenfs.state_machine import snapshots
+from aspenfs.state_machine.snapshots import DELETED, KEPT, KEPT_AT, NAMED, holders, split_kept_key
+from aspenfs.state_machine.state import Scannable
+from aspenfs.state_machine.types import Record, delete, prefix_end
 
 
 def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:

@@ -16,9 +16,9 @@ import msgpack
 from aspenfs import errors
 from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX, Catalog
-from aspenfs.kv.snapshots import KEYSPACE, LEVEL, NAMED
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Record, compare_mod_revision, delete, exists, put
+from aspenfs.state_machine.snapshots import KEYSPACE, LEVEL, NAMED
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Record, compare_mod_revision, delete, exists, put
 
 KEY: Final = KEYSPACE + b"c"
 # By period: a length that leads from its start into the next one, and the form of the time in a name.

@@ -10,9 +10,9 @@ import trio
 from aspenfs.control.command import Call
 from aspenfs.features.snapshots.core.actions import UNCHANGED
 from aspenfs.features.snapshots.core.catalog import Snapshot
-from aspenfs.kv.as_of import PAGE_ROWS, AsOf, Rows, Span
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Record, prefix_end
+from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Rows, Span
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Record, prefix_end
 
 _TURN_S: Final = 0.005  # of work, before other tasks run
 _BEAT_S: Final = 0.25  # between two items, which also keep the client from timing out

@@ -24,10 +24,10 @@ from aspenfs.features.snapshots.core.actions import (
 )
 from aspenfs.features.snapshots.service.job import Diff, PresentRows, Restore, paired, rows_below, shown
 from aspenfs.features.snapshots.tree.keys import KIND
-from aspenfs.kv.keys import KEYS
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
 
 _PAGE_ROWS: Final = 32  # a value may have 1 MiB
 _ROW_BYTES: Final = 32  # of an operation and its compare, besides key, value and attributes

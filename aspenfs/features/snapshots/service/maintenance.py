@@ -17,9 +17,9 @@ from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv.snapshots import KEYSPACE
-from aspenfs.kv.types import Event
 from aspenfs.limits import FREE_SHARE_MIN
+from aspenfs.state_machine.snapshots import KEYSPACE
+from aspenfs.state_machine.types import Event
 
 SCHEDULE_S: Final = 2.0
 DROP_S: Final = 1.0

@@ -13,7 +13,7 @@ from aspenfs.features.snapshots.core.catalog import Snapshot
 from aspenfs.features.snapshots.service.job import Diff, PresentRows, Report, Restore, shown
 from aspenfs.features.snapshots.service.parts import supported
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
-from aspenfs.kv.types import delete, exists
+from aspenfs.state_machine.types import delete, exists
 
 T = TypeVar("T")
 _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"

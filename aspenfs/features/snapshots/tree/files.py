@@ -15,8 +15,8 @@ from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import to_attr
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.features.snapshots.tree.nodes import Node
-from aspenfs.kv.as_of import AsOf, Span
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.as_of import AsOf, Span
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.vfs.permissions import SET_IDS
 from aspenfs.vfs.tree import Caller, OpenFile
 

@@ -23,8 +23,8 @@ from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
 from aspenfs.features.snapshots.tree import files
 from aspenfs.features.snapshots.tree.files import FilesReader
 from aspenfs.features.snapshots.tree.nodes import Node, Part, Place
-from aspenfs.kv.snapshots import KEYSPACE, NAMED
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.snapshots import KEYSPACE, NAMED
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, Coherence
 from aspenfs.vfs.inodes import INO_MASK, SNAPSHOTS_NAME
 from aspenfs.vfs.lock_table import Lock

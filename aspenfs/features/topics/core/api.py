@@ -28,11 +28,11 @@ from aspenfs.features.topics.core.model import (
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.sequencer import Sequencer
 from aspenfs.features.topics.core.waitlist import WaitingConsumer
-from aspenfs.kv import levels
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
 
 LEVEL: Final = 2  # release 0.1.0 has no sequencer, and does not know that these rows name chunks
 _UPLOAD_MS: Final = 3_600_000  # an upload that no message names is kept for so long

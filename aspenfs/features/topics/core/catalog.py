@@ -15,9 +15,9 @@ from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.group import ConsumerGroup
 from aspenfs.features.topics.core.model import StoredMessage, TopicState
 from aspenfs.features.topics.core.ports import TopicHost
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Event
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.watch import Signal
 
 _LOOK_AGAIN_S: Final = 2.0  # a state transfer replaces the state without calling observers
 

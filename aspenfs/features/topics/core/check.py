@@ -9,7 +9,7 @@ from itertools import chain
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.model import TopicState
-from aspenfs.kv.types import RowReader
+from aspenfs.state_machine.types import RowReader
 
 
 def faults(state: RowReader) -> Iterator[tuple[str, str]]:

@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.topics.core import retention, rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.group import NEVER
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.types import Event
 
 _TURN_S: Final = 0.2
 _IDLE_S: Final = 2.0  # between turns in a cluster that never had a topic

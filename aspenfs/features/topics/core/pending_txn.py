@@ -13,7 +13,7 @@ from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import ConsumerGroup
 from aspenfs.features.topics.core.model import SEGMENT_BYTES, TopicMessage, TopicState, weight
-from aspenfs.kv.types import (
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,

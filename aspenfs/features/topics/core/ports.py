@@ -5,8 +5,8 @@ them.
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
-from aspenfs.kv.types import Compare, Operation
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.types import Compare, Operation
+from aspenfs.state_machine.watch import Signal
 
 Done = Callable[[Any], object]  # gets a result or an exception, once; must not raise
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.pending_txn import PendingTxn
-from aspenfs.kv.keys import pack_u64
+from aspenfs.state_machine.keys import pack_u64
 
 _HASH_BYTES: Final = 6
 _BLOCK: Final = 128  # numbers whose fingerprints share a row; a largest batch writes 9 rows

@@ -22,8 +22,8 @@ from aspenfs.features.topics.core.model import (
 )
 from aspenfs.features.topics.core.pending_txn import PendingTxn
 from aspenfs.features.topics.core.producers import Producer
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import prefix_end
 
 _BURIED_MAX: Final = 100  # dead letters that one request copies
 

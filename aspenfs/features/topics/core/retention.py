@@ -14,9 +14,9 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import NEVER
 from aspenfs.features.topics.core.model import Partition, StoredMessage, TopicSettings, TopicState, weight
 from aspenfs.features.topics.core.pending_txn import PendingTxn
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import RowReader
 from aspenfs.limits import MIB
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import RowReader
 
 _REMOVED_MAX: Final = 2_000  # messages or rows, by one request
 _REMOVED_BYTES_MAX: Final = 2 * MIB  # by `weight`, which also bounds the uploads among them

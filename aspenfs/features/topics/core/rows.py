@@ -19,8 +19,8 @@ from aspenfs.features.topics.core.model import (
     TopicSettings,
     TopicState,
 )
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Record, RowReader, prefix_end
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import Record, RowReader, prefix_end
 
 KEYSPACE: Final = b"q/"
 CLOCK: Final = b"q/c"  # log time, last token; every transaction of the sequencer compares and writes it

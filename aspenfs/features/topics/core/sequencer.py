@@ -15,12 +15,12 @@ from aspenfs.features.topics.core import requests, rows
 from aspenfs.features.topics.core.pending_txn import PendingTxn
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.waitlist import Waitlist
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, RowReader
-from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, RowReader
+from aspenfs.state_machine.watch import Signal
 
 _RETRIES_MAX: Final = 15  # of a transaction whose compare fails
 _SUPERSEDED: Final = "another envelope of that node has arrived"

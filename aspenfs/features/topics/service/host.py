@@ -10,8 +10,8 @@ import trio
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.resources import Resources
 from aspenfs.features.topics.core.ports import Done
-from aspenfs.kv.types import Compare, Operation
-from aspenfs.kv.watch import Signal
+from aspenfs.state_machine.types import Compare, Operation
+from aspenfs.state_machine.watch import Signal
 
 ENVELOPE: Final = "topics.envelope"
 WAITERS: Final = "topics.waiters"

@@ -11,9 +11,9 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import MessageDelivery, StoredMessage
 from aspenfs.features.topics.tree.layout import TopicPath
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tree import OpenFile
 
 _RETRY_S: Final = 0.1

@@ -12,9 +12,9 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import NAMES_KEPT, FilesystemCheck, unreferenced_chunks
 from aspenfs.features.files.core.damage import UndamagedRows, describe_rows, replacement_rows
 from aspenfs.features.files.core.layout import DIRENT, I64, ROOT, dirent_key, extent_key, inode_key, xattr_key
-from aspenfs.kv.keys import version_key
-from aspenfs.kv.state import Scannable
-from aspenfs.kv.types import Record, add, delete, merge, patch, put
+from aspenfs.state_machine.keys import version_key
+from aspenfs.state_machine.state import Scannable
+from aspenfs.state_machine.types import Record, add, delete, merge, patch, put
 from tests.support.files.volumes import MemoryChunks, Setup, run
 from tests.support.trees.subject import Mounted
 

@@ -11,7 +11,6 @@ from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.files.core.content import EXTENTS_A_STEP
 from aspenfs.features.files.core.layout import orphan_key
-from aspenfs.kv.types import prefix_end, put
 from aspenfs.limits import (
     FILE_BYTES_MAX,
     INLINE_EXTENT_BYTES_MAX,
@@ -19,6 +18,7 @@ from aspenfs.limits import (
     XATTR_BYTES_MAX,
     XATTR_VALUE_BYTES_MAX,
 )
+from aspenfs.state_machine.types import prefix_end, put
 from aspenfs.vfs.tree import SetAttr
 from tests.support.files.volumes import CALLER, Setup, run, scattered
 from tests.support.trees.subject import Mounted

@@ -4,8 +4,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.kv.types import merge, patch
 from aspenfs.limits import LINKS_MAX
+from aspenfs.state_machine.types import merge, patch
 from tests.support.files.volumes import CALLER, Setup, run
 
 

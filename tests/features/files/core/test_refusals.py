@@ -11,7 +11,6 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.kv.tree.paths import CONTINUED, PIECE_BYTES
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.types import absent, delete, put
 from aspenfs.limits import (
     FILE_BYTES_MAX,
     KEY_BYTES_MAX,
@@ -19,6 +18,7 @@ from aspenfs.limits import (
     VALUE_BYTES_MAX,
     XATTR_VALUE_BYTES_MAX,
 )
+from aspenfs.state_machine.types import absent, delete, put
 from aspenfs.vfs.tree import FALLOC_ZERO_RANGE, OpenFile, SetAttr
 from tests.support.coherence.locks import lock
 from tests.support.files.volumes import Setup, run

@@ -1,8 +1,8 @@
 """What the parts of the file system share."""
 
 from aspenfs.features.files.core.layout import I64, session_key
-from aspenfs.kv.types import put
 from aspenfs.limits import INODE_BLOCK
+from aspenfs.state_machine.types import put
 from tests.support.files.volumes import Setup, run
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import Team
 

@@ -15,8 +15,8 @@ from aspenfs.features.forge.core.objects.pack_format import BLOB, GitObject
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.garbage_collection import DAY_NS, collect_lfs, remove_leftovers
-from aspenfs.kv import levels, snapshots
-from aspenfs.kv.types import delete
+from aspenfs.state_machine import levels, snapshots
+from aspenfs.state_machine.types import delete
 from tests.support.forge.forges import Bytes
 from tests.support.forge.hosted import Hosted, in_trio
 

@@ -19,7 +19,7 @@ from aspenfs.features.forge.service.pack_cache import disk_errors
 from aspenfs.features.forge.service.repository_cache import TIDY_S, RepositoryCache
 from aspenfs.features.forge.service.scratch import scratch_in
 from aspenfs.features.forge.service.spool import MEMORY_BYTES_MAX, FileSpool
-from aspenfs.kv.types import delete
+from aspenfs.state_machine.types import delete
 from tests.support.forge.gits import git, make
 from tests.support.forge.hosted import Hosted, in_trio
 from tests.support.forge.teams import ADMIN, ANN, Team, in_team

@@ -12,7 +12,7 @@ from aspenfs.features.forge.service.merge import GitMerger
 from tests.support.forge.gits import git
 from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import BOB, FOR_MAIN, MAIN, Team
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 
 
 def after(tmp_path: Path, work: Callable[[Team], Awaitable[None]], *arguments: str) -> list[str]:

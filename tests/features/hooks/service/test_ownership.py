@@ -16,6 +16,7 @@ from aspenfs.events.core import kv_events
 from aspenfs.events.core.cluster_events import ObservedCluster
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.events.core.stream import EventStream
+from aspenfs.features.cluster_status.tree.tree import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import RetryPolicy
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, DeliveryRecorder, HookDelivery
@@ -25,12 +26,11 @@ from aspenfs.features.hooks.service.scheduler import HookScheduler
 from aspenfs.features.hooks.service.service import HookService
 from aspenfs.features.hooks.service.supervisor import GRACE_S
 from aspenfs.features.hooks.tree.files import DRAFTS_MAX, HookFiles
-from aspenfs.features.status.tree.tree import SUBDIRECTORY
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import delete, put
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.tree import SetAttr
 from tests.support.cluster.member_store import Member
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 TEXT = 'events = ["kv.*"]\ntopic.name = "t"\n'
 

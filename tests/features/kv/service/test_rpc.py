@@ -9,10 +9,10 @@ from aspenfs import errors
 from aspenfs.control import protocol
 from aspenfs.control.command import Call
 from aspenfs.features.kv.service.rpc import kv_commands
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import put
 from aspenfs.limits import CONTROL_PAGE_BYTES, TXN_OPS_MAX
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import put
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 PUT = {"op": "put", "key": b"a", "value": b""}
 

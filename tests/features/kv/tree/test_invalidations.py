@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from aspenfs import errors
-from aspenfs.kv.memory_state import MemoryState
-from aspenfs.kv.types import Record, delete, put
+from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.types import Record, delete, put
 from aspenfs.vfs.tree import Invalidation, SetAttr
 from tests.support.trees.subject import KVSetup, run, whole
 

@@ -6,8 +6,8 @@ import trio
 
 from aspenfs.features.kv.tree.key_space import SKIP_STEPS, components
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import Record, put
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import Record, put
 from tests.support.trees.subject import CountingEntropy, KVSetup, Mounted, StepClock, run
 
 

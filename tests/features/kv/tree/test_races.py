@@ -14,10 +14,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.store import Dedup
-from aspenfs.kv.types import Compare, Operation, TxnResult, delete, put
 from aspenfs.limits import TXN_ATTEMPTS_MAX
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.store import Dedup
+from aspenfs.state_machine.types import Compare, Operation, TxnResult, delete, put
 from aspenfs.vfs.tree import SetAttr
 from tests.support.trees.subject import ROOT, CountingEntropy, KVSetup, Mounted, StepClock, whole
 

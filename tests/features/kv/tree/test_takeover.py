@@ -8,8 +8,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import delete, put
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.ledger import WORDS_BYTES, Ledger

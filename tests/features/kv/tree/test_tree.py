@@ -9,8 +9,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.kv.tree import attributes
 from aspenfs.features.kv.tree.rename import RENAME_KEYS_MAX
-from aspenfs.kv.types import delete, put
 from aspenfs.limits import VALUE_BYTES_MAX
+from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.tree import SetAttr
 from tests.support.trees.subject import KVSetup, User, run
 

@@ -6,7 +6,7 @@ from aspenfs.features.secrets.core.check import REPORTED_ROWS_MAX, ROWS_PER_STEP
 from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.seal.state import KEYRING
 from aspenfs.features.secrets.core.storage import ENTRIES
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from tests.features.secrets.core.interruptions import MOUNT, after, restarted
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets

@@ -15,10 +15,10 @@ from tests.features.secrets.core.auth.leases import subject
 from tests.features.secrets.core.pki.place import Place
 from tests.features.secrets.core.transit.api import Api, b64, slow, vault_backup
 from tests.support.forge.hosted import in_trio
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import ask, bench
 from tests.support.secrets.faults import Contested
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 REFUSALS = (errors.AccessDenied, errors.Conflict, errors.InvalidArgument, errors.NotFound)
 

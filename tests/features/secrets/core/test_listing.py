@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from aspenfs.features.secrets.core.listing import names_below
-from aspenfs.kv.types import Record, put
+from aspenfs.state_machine.types import Record, put
 from tests.support.secrets.engines import bench, run
 
 

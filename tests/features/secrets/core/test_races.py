@@ -18,10 +18,10 @@ from tests.features.secrets.core.kv.api import METADATA, VALUES
 from tests.features.secrets.core.sops.sealing import RECIPIENTS
 from tests.features.secrets.core.transit.api import b64, vault_backup
 from tests.support.forge.hosted import in_trio
-from tests.support.kv.subject import FakeClock, FakeEntropy
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import Bench, ask, bench, run
 from tests.support.secrets.faults import Contested
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 class Late(SealedStorage):

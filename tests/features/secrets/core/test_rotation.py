@@ -5,8 +5,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 from aspenfs.features.secrets.core.storage import ENTRIES
-from aspenfs.kv.levels import SAFE_PASSES
-from aspenfs.kv.types import put
+from aspenfs.state_machine.levels import SAFE_PASSES
+from aspenfs.state_machine.types import put
 from tests.features.secrets.core.interruptions import MOUNT, after, restarted
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.features.secrets.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.storage import ENTRIES, HEADER_BYTES, VALUE_BYTES_MAX, SealedStorage
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import delete, put
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import delete, put
 from tests.support.secrets.engines import bench, run
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 
 def test_a_value_comes_back_and_is_in_the_store_only_sealed() -> None:

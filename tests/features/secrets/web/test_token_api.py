@@ -12,13 +12,13 @@ from trio.testing import MockClock
 from aspenfs.events.core import kv_events
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.stream import EventStream
+from aspenfs.features.cluster_status.web import events, metrics
 from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
 from aspenfs.features.secrets.core.request import CallerIdentity
 from aspenfs.features.secrets.core.router import Authorizer
-from aspenfs.features.status.web import events, metrics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.web import api
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from aspenfs.web.server import HttpServer
 from tests.support.secrets.cores import Secrets
 from tests.support.topics.lone_node import Node

@@ -9,8 +9,8 @@ from aspenfs import errors
 from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import Catalog
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import delete, put
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import delete, put
 from tests.support.trees.subject import CountingEntropy, StepClock
 
 

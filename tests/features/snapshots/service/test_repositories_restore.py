@@ -16,9 +16,9 @@ from aspenfs.features.forge.core.repositories import ABANDONED_NS
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.features.snapshots.service.job import Report, Restore
 from aspenfs.features.snapshots.service.repositories_restore import RepositoriesRestore
-from aspenfs.kv import snapshots
-from aspenfs.kv.state import internal
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine import snapshots
+from aspenfs.state_machine.state import internal
+from aspenfs.state_machine.types import prefix_end
 from tests.support.forge.hosted import Hosted, in_trio
 from tests.support.forge.packs import commit_of, hex_of
 

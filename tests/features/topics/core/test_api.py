@@ -13,7 +13,7 @@ from aspenfs.features.topics.core.maintenance import TopicMaintenance
 from aspenfs.features.topics.core.model import TopicMessage, batches
 from aspenfs.features.topics.core.waitlist import WaitingConsumer
 from aspenfs.features.topics.feature import FEATURE
-from aspenfs.kv.types import delete
+from aspenfs.state_machine.types import delete
 from tests.support.topics.lone_node import Node, alone
 
 

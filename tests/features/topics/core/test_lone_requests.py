@@ -9,8 +9,8 @@ import trio
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.model import TopicMessage
-from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.kv.types import put
+from aspenfs.state_machine.memory_store import MemoryStore
+from aspenfs.state_machine.types import put
 from tests.support.forge.hosted import in_trio
 from tests.support.topics.lone_node import Node
 

@@ -17,8 +17,8 @@ from aspenfs.features.topics.core.maintenance import TopicMaintenance
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.feature import FEATURE
 from aspenfs.features.topics.service.rpc import topic_commands
-from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, NAME_BYTES_MAX, PROPOSAL_TIMEOUT_MS
+from aspenfs.state_machine.types import delete, put
 from tests.support.topics.lone_node import Node, alone
 
 UNKNOWN = bytes(16)

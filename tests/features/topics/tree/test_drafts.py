@@ -8,7 +8,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.topics.tree.drafts import DRAFTS_MAX, MessageDrafts, UnpublishedBudget
-from tests.support.kv.subject import FakeClock
+from tests.support.state_machine.subject import FakeClock
 from tests.support.trees.subject import ROOT
 
 

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.files.core.layout import GRANT_PREFIX, grant_key
 from aspenfs.features.files.core.ports import VolumePort
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, Record, delete, merge, patch, prefix_end, put
 from aspenfs.limits import GRANT_IDLE_MS, GRANT_RENEW_MS, GRANTS_MAX, TXN_OPS_MAX
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, Record, delete, merge, patch, prefix_end, put
 
 ROW: Final = struct.Struct("<Q??")  # holder, whether it is mounted with `nowsync`, whether it is recalled
 NS_PER_MS: Final = 1_000_000

@@ -19,8 +19,8 @@ from aspenfs.features.files.core.layout import (
     delegation_id_of,
     inode_key,
 )
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     DELETE,
     EQUAL,
     FIELD,

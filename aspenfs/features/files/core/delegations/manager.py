@@ -2,9 +2,9 @@
 before the commit.
 
 In a cluster every transaction on inodes passes through `Delegations.txn`. It is *covered* if this node holds
-all of its inodes; then it is accepted at once and committed later in a batch (`kv/speculative/writes.py`).
-Any other transaction recalls its inodes from their holders, waits for its commit, and may acquire free inodes
-on the way.
+all of its inodes; then it is accepted at once and committed later in a batch
+(`state_machine/speculative/writes.py`). Any other transaction recalls its inodes from their holders, waits
+for its commit, and may acquire free inodes on the way.
 
 Only this module records which inodes have uncommitted changes on this node. The protocol and the states of an
 inode are in docs/dev/design/delegations.md.
@@ -24,10 +24,10 @@ from aspenfs.features.files.core.delegations.policy import DelegationPolicy
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
 from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL, Recalls
 from aspenfs.features.files.core.ports import VolumePort
-from aspenfs.kv.speculative.writes import EpochEnd
-from aspenfs.kv.types import Compare, Event, Operation, TxnResult
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine.speculative.writes import EpochEnd
+from aspenfs.state_machine.types import Compare, Event, Operation, TxnResult
 
 _OVERTAKEN: Final = TxnResult(0, False, ())  # as after a failed compare: the caller reads again
 _UNASKED_MAX: Final = 10_000  # inodes; then the set starts anew

@@ -19,9 +19,9 @@ from aspenfs.features.files.core.layout import (
     inode_key,
     unpack_inode,
 )
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import DELETE, Operation, Record, prefix_end
 from aspenfs.limits import NEIGHBOURS_MAX, TAKE_BACKOFF_MS, TAKE_QUIET_MS
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import DELETE, Operation, Record, prefix_end
 
 _SERIES_NS: Final = 1000 * NS_PER_MS  # files that are taken within this time of each other form a series
 _SERIES_MIN: Final = 3  # files in a series, from which on neighbours are taken

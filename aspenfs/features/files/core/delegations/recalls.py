@@ -22,9 +22,9 @@ from aspenfs.features.files.core.delegations.grants import Grant
 from aspenfs.features.files.core.layout import grant_key
 from aspenfs.features.files.core.locks.ports import BUSY, DONE, FAILED
 from aspenfs.features.files.core.ports import VolumePort
-from aspenfs.kv.speculative import writers
-from aspenfs.kv.types import exists
 from aspenfs.seams import PeerRequests
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.types import exists
 
 # Requests. The body of the first two is the number of a grant and a list of inodes.
 RECALL: Final = "delegation.recall"

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from aspenfs import errors
 from aspenfs.features.files.core.locks.delegations import holders_to_recall
-from aspenfs.kv.types import Compare
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import LOCKS_MAX
+from aspenfs.state_machine.types import Compare
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import (
     Lock,
     Table,

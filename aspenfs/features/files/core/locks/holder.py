@@ -10,8 +10,8 @@ from aspenfs.features.files.core.locks.delegations import covers, delegation_of,
 from aspenfs.features.files.core.locks.keys import lock_key
 from aspenfs.features.files.core.locks.queues import LockQueues
 from aspenfs.features.files.core.locks.tables import LockTables
-from aspenfs.kv.levels import LOCK_DELEGATIONS
-from aspenfs.kv.types import Event
+from aspenfs.state_machine.levels import LOCK_DELEGATIONS
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.lock_table import Lock, Table
 
 

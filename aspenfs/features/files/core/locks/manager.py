@@ -17,10 +17,10 @@ from aspenfs.features.files.core.locks.ports import TRANSIENT, LockHost, LockSes
 from aspenfs.features.files.core.locks.queues import LockQueues
 from aspenfs.features.files.core.locks.tables import LockTables
 from aspenfs.features.files.core.locks.waits import LockWaits
-from aspenfs.kv.levels import LOCK_DELEGATIONS
-from aspenfs.kv.types import Event
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import LOCK_RECALL_MS_MAX
+from aspenfs.state_machine.levels import LOCK_DELEGATIONS
+from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock, Table, blocking_locks, without_range
 
 

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
 from aspenfs import errors
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation, TxnResult
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, Operation, TxnResult
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
 

@@ -20,10 +20,10 @@ from aspenfs.features.files.core.locks.changes import LockChange, LockRequest
 from aspenfs.features.files.core.locks.delegations import LockDelegations
 from aspenfs.features.files.core.locks.ports import TRANSIENT
 from aspenfs.features.files.core.locks.tables import LockTables
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import Compare
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import Compare
+from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Table, with_waiters_granted
 
 _AGAIN_PAUSES: Final = 100  # before a failed change is retried

@@ -21,7 +21,8 @@ from aspenfs.features.files.core.locks.keys import (
     session_key,
 )
 from aspenfs.features.files.core.locks.ports import LockHost
-from aspenfs.kv.types import (
+from aspenfs.limits import LOCK_HOSTS_MAX
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,
@@ -32,7 +33,6 @@ from aspenfs.kv.types import (
     put,
     range_empty,
 )
-from aspenfs.limits import LOCK_HOSTS_MAX
 from aspenfs.vfs.lock_table import Lock, Table
 
 FORMAT: Final = 1

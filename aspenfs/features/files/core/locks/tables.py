@@ -14,8 +14,8 @@ from aspenfs.features.files.core.locks.ports import (
     LockHost,
     LockSession,
 )
-from aspenfs.kv.levels import SHARED_LOCKS
-from aspenfs.kv.types import delete, put
+from aspenfs.state_machine.levels import SHARED_LOCKS
+from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.lock_table import Lock, Table, is_request, with_waiters_granted
 
 

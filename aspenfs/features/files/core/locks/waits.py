@@ -14,9 +14,9 @@ from aspenfs.features.files.core.locks.keys import lock_key
 from aspenfs.features.files.core.locks.ports import DONE, FAILED, LIST_LOCKS, RECALL_LOCKS, TRANSIENT
 from aspenfs.features.files.core.locks.queues import LockQueues
 from aspenfs.features.files.core.locks.tables import LockTables
-from aspenfs.kv.levels import LOCK_DELEGATIONS, SHARED_LOCKS
-from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.state_machine.levels import LOCK_DELEGATIONS, SHARED_LOCKS
+from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision
 from aspenfs.vfs.lock_table import Lock, Table, deadlock_cycle, is_request
 
 _POLL_S: Final = 0.02  # for the end of a delegation whose holder does not answer

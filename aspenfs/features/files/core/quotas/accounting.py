@@ -13,10 +13,10 @@ from aspenfs import errors
 from aspenfs.features.files.core.layout import Inode, orphan_key
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas.rows import NOTHING, Charges, QuotaAmount
-from aspenfs.kv.speculative.writes import PROVISIONAL
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, TxnResult
 from aspenfs.limits import QUOTA_AHEAD_BYTES, QUOTA_AHEAD_SHARE, QUOTA_FREEING_MS
+from aspenfs.state_machine.speculative.writes import PROVISIONAL
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, TxnResult
 
 _POLL_S: Final = 0.02
 _FREEING_NS: Final = QUOTA_FREEING_MS * 1_000_000

@@ -8,8 +8,8 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import DIRECTORY, Inode
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas.rows import AMOUNT, NOTHING, QuotaAmount
-from aspenfs.kv.state import Scannable
-from aspenfs.kv.types import Operation, Record, delete, prefix_end, put
+from aspenfs.state_machine.state import Scannable
+from aspenfs.state_machine.types import Operation, Record, delete, prefix_end, put
 
 Fault = tuple[int, str, list[Operation]]  # an inode, what is wrong with it, and the mend
 

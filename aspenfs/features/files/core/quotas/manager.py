@@ -15,10 +15,18 @@ from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.quotas.rows import AMOUNT, NOTHING, limits_key, limits_of
 from aspenfs.features.files.core.rename import RENAME_LOCK
 from aspenfs.features.files.core.transaction import Transaction
-from aspenfs.kv import levels
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import EQUAL, Record, compare_mod_revision, compare_value, delete, prefix_end, put
 from aspenfs.limits import TXN_ATTEMPTS_MAX, TXN_OPS_MAX
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Record,
+    compare_mod_revision,
+    compare_value,
+    delete,
+    prefix_end,
+    put,
+)
 
 _ENTRIES_A_STEP: Final = TXN_OPS_MAX // 4 - 1  # each takes four operations at most
 

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import DIRECTORY, Inode, inode_key
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import EQUAL, Compare, Operation, RowLookup, add, compare_field, merge, patch
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.types import EQUAL, Compare, Operation, RowLookup, add, compare_field, merge, patch
 
 AMOUNT: Final = struct.Struct("<qq")
 

@@ -21,7 +21,7 @@ from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas.rows import limits_of, same_tag, weight
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.volume import Volume
-from aspenfs.kv.types import merge, patch, prefix_end, put
+from aspenfs.state_machine.types import merge, patch, prefix_end, put
 
 
 def ancestry(volume: Volume, directory: int) -> Iterator[int]:

@@ -24,10 +24,10 @@ from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import TrashItem
-from aspenfs.kv import levels
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import delete, delete_range, prefix_end, put
 from aspenfs.limits import TRASH_LATE_MS, TRASH_LATE_SHARE, TXN_OPS_MAX
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import delete, delete_range, prefix_end, put
 
 _ITEMS_A_STEP: Final = TXN_OPS_MAX // 4  # each takes three operations at most
 _LATE_NS: Final = TRASH_LATE_MS * 1_000_000

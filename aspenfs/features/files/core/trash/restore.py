@@ -37,9 +37,9 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.manager import Trash, TrashListing
 from aspenfs.features.files.core.trash.removals import Removals, RestorableItem
 from aspenfs.features.files.core.trash.rows import TrashItem
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import Operation, absent, delete, exists, merge, put
 from aspenfs.limits import NAME_BYTES_MAX, VALUE_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import Operation, absent, delete, exists, merge, put
 
 _ATTRIBUTES_A_STEP: Final = VALUE_BYTES_MAX // XATTR_VALUE_BYTES_MAX
 _NOT_MADE: Final = 0  # no inode has this number

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import IN_TRASH, TRASH_PREFIX, Inode
-from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, Record, RowLookup, merge, patch, put
+from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Operation, Record, RowLookup, merge, patch, put
 
 _KEY: Final = struct.Struct(">3sQqQ")  # then the name
 _VALUE: Final = struct.Struct("<q?Q")  # then, of a directory, its row and its remover

@@ -16,8 +16,8 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
 from aspenfs.features.forge.core.validation import CONTROLS
-from aspenfs.kv import levels
-from aspenfs.kv.types import absent, delete, prefix_end, put
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import absent, delete, prefix_end, put
 
 LOCKS_MAX: Final = 10_000  # of a repository; git-lfs reads all of them before each push
 PAGE_LOCKS: Final = 100

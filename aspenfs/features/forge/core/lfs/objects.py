@@ -14,8 +14,9 @@ from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.txn_builder import retry_of
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,
@@ -27,7 +28,6 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.limits import CHUNK_BYTES_MAX
 
 PART_CHUNKS: Final = 32  # in each part but the last; part of the stored format
 UPLOAD_ID_BYTES: Final = 8

@@ -12,8 +12,8 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision, exists, put
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Compare, Operation, compare_mod_revision, exists, put
 
 SECOND_NS: Final = 1_000_000_000
 GRACE_NS: Final = 3600 * SECOND_NS  # a push may rely for that long on an object that it has seen

@@ -21,9 +21,10 @@ from aspenfs.features.forge.core.rows import (
     read_storage_record,
     refcount_changes,
 )
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import (
+from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
     Operation,
@@ -34,7 +35,6 @@ from aspenfs.kv.types import (
     prefix_end,
     put,
 )
-from aspenfs.limits import CHUNK_BYTES_MAX
 
 INLINE_BYTES_MAX: Final = 16 * 1024
 ATTEMPTS: Final = 16

@@ -13,7 +13,7 @@ import msgpack
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.kv.types import Operation, Record, add, append, delete, merge, prefix_end
+from aspenfs.state_machine.types import Operation, Record, add, append, delete, merge, prefix_end
 
 CHANGES_KEPT: Final = 10_000  # whatever their age
 CHANGES_MAX: Final = 1_000_000  # younger than `keep_unreachable_s`: garbage collection spares what they name

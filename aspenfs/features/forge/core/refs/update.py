@@ -42,8 +42,17 @@ from aspenfs.features.forge.core.tracker.patch_push import (
     follow_source,
 )
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
-from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
 from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Compare,
+    absent,
+    compare_value,
+    delete,
+    prefix_end,
+    put,
+    range_empty,
+)
 
 __all__ = ["CHANGES_MAX", "RefChange", "RefUpdateResult", "change_refs", "check_refs"]
 

@@ -44,9 +44,9 @@ from aspenfs.features.forge.core.tracker.patch_push import REVISIONS_MAX
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
-from aspenfs.kv import levels
-from aspenfs.kv import types as kv
 from aspenfs.limits import MIB
+from aspenfs.state_machine import levels
+from aspenfs.state_machine import types as kv
 
 VERSIONS_MAX: Final = 20  # of a patch, in one import: each takes a ref and a compare of one transaction
 # What follows the repository's id in a key:

@@ -31,9 +31,9 @@ from aspenfs.features.forge.core.tracker.items import (
 )
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, unchanged
 from aspenfs.features.forge.core.validation import check_choice
-from aspenfs.kv import types as kv
-from aspenfs.kv.types import Compare, prefix_end
 from aspenfs.limits import MIB
+from aspenfs.state_machine import types as kv
+from aspenfs.state_machine.types import Compare, prefix_end
 
 NUMBER_MAX: Final = 2**32 - 1
 PAGE_ITEMS_MAX: Final = 1_000

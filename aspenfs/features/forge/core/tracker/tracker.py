@@ -49,10 +49,10 @@ from aspenfs.features.forge.core.tracker.items import (
 )
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
-from aspenfs.kv import levels
-from aspenfs.kv.retry import Retry
-from aspenfs.kv.types import put
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import put
 
 LABELS_MAX: Final = 50  # of one item; as many assignees
 REVIEWS_MAX: Final = 100

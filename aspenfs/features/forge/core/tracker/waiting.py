@@ -17,8 +17,8 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import listing_of, read_item, read_thread
 from aspenfs.features.forge.core.tracker.items import KINDS, OPEN, PATCH, REQUEST_CHANGES, TrackerItem
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import prefix_end
 
 REVIEW: Final = "review"
 MEND: Final = "mend"

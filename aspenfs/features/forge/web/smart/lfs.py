@@ -21,8 +21,8 @@ from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
-from aspenfs.kv import levels
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
+from aspenfs.state_machine import levels
 from aspenfs.web.json_body import parse
 from aspenfs.web.worker import client_of
 

@@ -22,8 +22,8 @@ from aspenfs.features.forge.web.smart import lfs
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.features.secrets.web.envelope import status_of
-from aspenfs.kv import levels
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
+from aspenfs.state_machine import levels
 
 _DELIMITER: Final = b"0001"
 

@@ -23,9 +23,9 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, escape_bytes, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.kv.cli.etcd_import.source import SourceCompacted, SourceEtcd, SourceKey
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.outgoing.tls import client_context
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.text import json_bytes
 
 READS_MAX: Final = 5  # attempts to read all keys before etcd compacts their revision

@@ -12,10 +12,10 @@ import urllib3
 
 from aspenfs import errors
 from aspenfs.console.output import Failure
-from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
+from aspenfs.state_machine.types import prefix_end
 
 PAGE_KEYS_FIRST: Final = 16  # etcd bounds a page only by its keys, so pages grow once their values are known
 PAGE_KEYS_MAX: Final = 4_096  # etcd counts the rest of the range for each page, so small pages are slow

@@ -20,9 +20,9 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.audit.chain import ChainLink
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsResponse
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import put
 from aspenfs.seams import Entropy
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import put
 
 KEY: Final = "audit/key"
 KEY_BYTES: Final = 32

@@ -38,9 +38,9 @@ from aspenfs.features.secrets.core.request import (
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.levels import FIRST
-from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import FIRST
+from aspenfs.state_machine.retry import Retry
 
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
 _OLDER: Final = {

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
+from aspenfs.state_machine.retry import Retry
 
 PATHS_KEPT: Final = 1_000
 _CHANGED: Final = "cutoffs"

@@ -27,8 +27,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 SECOND_NS: Final = 1_000_000_000
 _ID_BYTES: Final = 16

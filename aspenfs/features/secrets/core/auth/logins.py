@@ -23,9 +23,9 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.kv.levels import LOGINS
-from aspenfs.kv.store import Store
 from aspenfs.seams import Clock
+from aspenfs.state_machine.levels import LOGINS
+from aspenfs.state_machine.store import Store
 
 
 class Logins:

@@ -29,8 +29,8 @@ from aspenfs.features.secrets.core.mounts import EngineMount, MountTable, Tuning
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsEngine, SecretsRequest
 from aspenfs.features.secrets.core.schema import ApiRoute, Fields
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.levels import LOGINS
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import LOGINS
 
 TOKEN_FIELDS: Final = Fields(
     "token_bound_cidrs token_explicit_max_ttl token_max_ttl token_no_default_policy token_num_uses "

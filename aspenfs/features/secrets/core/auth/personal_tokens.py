@@ -14,7 +14,7 @@ from aspenfs.features.secrets.core.auth.token_rows import StoredToken, Token
 from aspenfs.features.secrets.core.auth.tokens import CreatedToken, Tokens, Tuned
 from aspenfs.features.secrets.core.mounts import Tuning
 from aspenfs.features.secrets.core.request import CallerIdentity
-from aspenfs.kv.retry import Retry
+from aspenfs.state_machine.retry import Retry
 
 PATH: Final = "identity/personal-tokens"
 TOKENS_MAX: Final = 50  # of one entity

@@ -18,8 +18,8 @@ from aspenfs.features.secrets.core.auth.digests import CredentialDigests
 from aspenfs.features.secrets.core.mounts import Tuning, capped_warning
 from aspenfs.features.secrets.core.request import DONE, JSON, SecretsOperation, SecretsResponse
 from aspenfs.features.secrets.core.storage import EngineStorage, StorageEntry
-from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 SECOND_NS: Final = 1_000_000_000
 TEXT_MAX: Final = 4_096

@@ -29,9 +29,9 @@ from aspenfs.features.secrets.core.auth.batch_tokens import BatchTokenCipher, is
 from aspenfs.features.secrets.core.auth.cutoffs import Cutoff, Cutoffs
 from aspenfs.features.secrets.core.auth.digests import CredentialDigests
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 SECOND_NS: Final = 1_000_000_000
 SPENT: Final = -1  # the value of `uses` once the last use has begun

@@ -34,8 +34,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 MOUNT: Final = "auth/token"
 DISABLED: Final = "this identity is disabled or deleted: ask an administrator"

@@ -40,8 +40,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
-from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
+from aspenfs.state_machine.retry import Retry
 
 PASSWORD_BYTES_MAX: Final = 1024
 TOKENS_KEPT: Final = 10_000

@@ -26,8 +26,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.kv.levels import LOGINS
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.levels import LOGINS
+from aspenfs.state_machine.store import Store
 
 _NAMESPACE: Final = {"namespace_id": "root"}
 _BRIEF: Final = ("id", "name", "mount_accessor", "mount_path", "mount_type")

@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 from aspenfs.features.secrets.core.listing import names_below
 from aspenfs.features.secrets.core.mounts import EngineMount
 from aspenfs.features.secrets.core.storage import ENTRIES
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.store import Store
 
 IDENTITY: Final = EngineMount("identity", "identity", "0000000000000006", "identity store")
 UNIX: Final = "unix_00000000"  # the accessor of auth/unix

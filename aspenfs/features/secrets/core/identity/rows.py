@@ -22,9 +22,9 @@ from aspenfs.features.secrets.core.identity.index import (
 )
 from aspenfs.features.secrets.core.identity.ssh_keys import PersonalKey
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 ENTITY: Final = "entity"
 GROUP: Final = "group"

@@ -23,7 +23,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     value_row,
 )
 from aspenfs.features.secrets.core.kv.versions import Changes, VersionStore, without_value
-from aspenfs.kv.retry import Retry
+from aspenfs.state_machine.retry import Retry
 
 NUMBER_MAX: Final = 1 << 53  # a JSON number that every client reads exactly
 

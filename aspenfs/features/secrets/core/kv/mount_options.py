@@ -14,9 +14,9 @@ from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.features.secrets.core.mounts import EngineMount
 from aspenfs.features.secrets.core.request import SecretsEngine
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.levels import KV_VERSION_1
-from aspenfs.kv.store import Store
 from aspenfs.seams import Clock
+from aspenfs.state_machine.levels import KV_VERSION_1
+from aspenfs.state_machine.store import Store
 
 ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
 

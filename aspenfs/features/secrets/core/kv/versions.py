@@ -24,9 +24,9 @@ from aspenfs.features.secrets.core.kv.rows import (
 )
 from aspenfs.features.secrets.core.request import JSON, SecretsResponse
 from aspenfs.features.secrets.core.storage import EngineStorage, StorageEntry
-from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
+from aspenfs.state_machine.retry import Retry
 
 TIDIED_MAX: Final = 1_000  # versions by one call
 CAS_MISMATCH: Final = "check-and-set parameter did not match the current version"

@@ -31,9 +31,9 @@ from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.state import PkiState
 from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 T = TypeVar("T")
 _ROLES_MAX: Final = 256  # parsed roles in the cache

@@ -11,8 +11,8 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.secrets.core.seal.share_sets import SEAL, unchanged
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END, MOUNT_BYTES
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, range_empty
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Compare, range_empty
 
 INIT: Final = b"s/c/init"
 BEGUN: Final = b"begun"

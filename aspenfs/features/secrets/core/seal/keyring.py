@@ -14,8 +14,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors
-from aspenfs.kv.types import Compare
 from aspenfs.seams import Entropy
+from aspenfs.state_machine.types import Compare
 
 KEY_BYTES: Final = 32
 SALT_BYTES: Final = 24

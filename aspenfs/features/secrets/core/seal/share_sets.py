@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision, delete, put
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Compare, Operation, compare_mod_revision, delete, put
 
 SEAL: Final = b"s/c/seal"
 SPARE: Final = b"s/c/spare"

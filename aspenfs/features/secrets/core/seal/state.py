@@ -21,12 +21,12 @@ from aspenfs.features.secrets.core.seal.share_sets import (
     unchanged,
 )
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END
-from aspenfs.kv.levels import SAFE_PASSES
-from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
-from aspenfs.kv.watch import Signal
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import SAFE_PASSES
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
+from aspenfs.state_machine.watch import Signal
 
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16

@@ -18,8 +18,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.levels import AUDIT_DEVICES
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.levels import AUDIT_DEVICES
+from aspenfs.state_machine.store import Store
 
 DEVICE: Final = "file"
 _DESCRIPTION: Final = "the audit trail of each host, always on"

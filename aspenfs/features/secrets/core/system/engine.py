@@ -28,8 +28,8 @@ from aspenfs.features.secrets.core.system.mount_requests import AUTH
 from aspenfs.features.secrets.core.system.rekey import RekeyHandler, shares_response, whole_share
 from aspenfs.features.secrets.core.system.status import SystemStatus
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.store import Store
 from aspenfs.seams import Entropy
+from aspenfs.state_machine.store import Store
 
 SHARES: Final = 5
 THRESHOLD: Final = 3

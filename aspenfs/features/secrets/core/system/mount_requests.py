@@ -22,8 +22,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.unsealed import UnsealedCore
-from aspenfs.kv.levels import FIRST, LOGINS
-from aspenfs.kv.store import Store
+from aspenfs.state_machine.levels import FIRST, LOGINS
+from aspenfs.state_machine.store import Store
 
 AUTH: Final = "auth/"
 _TTLS: Final = ("default_lease_ttl", "max_lease_ttl")

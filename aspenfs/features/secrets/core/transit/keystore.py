@@ -27,10 +27,10 @@ from aspenfs.features.secrets.core.transit.keys import (
     version_row,
 )
 from aspenfs.features.secrets.core.transit.keytypes import HMAC_KEY_BYTES, KeyType
-from aspenfs.kv.retry import Retry
 from aspenfs.limits import TXN_ATTEMPTS_MAX
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
 
 KEYS_KEPT_MAX: Final = 1_024  # parsed keys in the LRU cache
 VERSIONS_KEPT_MAX: Final = 20_000  # of all keys, some 10 MB

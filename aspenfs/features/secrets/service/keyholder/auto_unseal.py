@@ -19,8 +19,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.seal.unseal_file import open_by_file
 from aspenfs.host.problem import ClusterProblem
-from aspenfs.kv.store import Store
 from aspenfs.limits import UNSEAL_MAJORITY_S
+from aspenfs.state_machine.store import Store
 
 log = logging.getLogger(__name__)
 

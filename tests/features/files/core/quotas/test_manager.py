@@ -11,7 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core.quotas import rows as quota_rows
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_WHITEOUT
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
 from tests.support.coherence.hosts import Hosts, run, together

@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.fuse.extra_requests import RawCaller
-from aspenfs.kv.types import put
+from aspenfs.state_machine.types import put
 from tests.support.coherence.hosts import Hosts, run
 from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
 

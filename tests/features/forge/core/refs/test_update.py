@@ -19,7 +19,7 @@ from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.refs.update import CHANGES_MAX, SYMBOLIC_REFS_MAX, RefChange, change_refs
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.types import add, merge, prefix_end
+from aspenfs.state_machine.types import add, merge, prefix_end
 from tests.support.forge.forges import Bytes, filled, forge, history
 from tests.support.forge.gits import git, make, run
 from tests.support.forge.hosted import Hosted, in_trio

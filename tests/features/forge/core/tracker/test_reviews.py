@@ -9,7 +9,7 @@ from aspenfs.features.forge.core.tracker.issue_store import unpack
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.service import events
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.kv import levels
+from aspenfs.state_machine import levels
 from tests.features.forge.tracker_samples import ANCHOR, TOPIC
 from tests.support.events.event_world import types_of
 from tests.support.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, CY, FOR_MAIN, MAIN, READER, Team, in_team

@@ -10,8 +10,8 @@ from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.tracker.issue_store import EVENTS_KEPT
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH, ItemEvent
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
-from aspenfs.kv import levels
-from aspenfs.kv.types import delete, delete_range, prefix_end, put
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import delete, delete_range, prefix_end, put
 from tests.support.forge.teams import ADMIN, ANN, BOB, CI, READER, Team, in_team
 
 

@@ -13,9 +13,9 @@ from aspenfs.features.secrets.core.request import CallerIdentity, SecretsRespons
 from tests.features.secrets.core.auth.storages import Slow, Stops
 from tests.features.secrets.core.auth.tokens import subject
 from tests.support.forge.hosted import in_trio
-from tests.support.kv.subject import FakeClock
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import ask, bench, run
+from tests.support.state_machine.subject import FakeClock
 
 
 def test_a_token_lets_its_owner_in_and_nothing_else_does() -> None:

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.tokens import Tokens
 from aspenfs.features.secrets.core.request import CallerIdentity, SecretsResponse
-from aspenfs.kv.memory_store import MemoryStore
-from tests.support.kv.subject import FakeClock
+from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.secrets.engines import Bench, ask, bench
+from tests.support.state_machine.subject import FakeClock
 
 
 class Subject(NamedTuple):

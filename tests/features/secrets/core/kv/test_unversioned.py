@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.kv import engine
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END
-from aspenfs.kv.levels import KV_VERSION_1
+from aspenfs.state_machine.levels import KV_VERSION_1
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.memory_trail import audited

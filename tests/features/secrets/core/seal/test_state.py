@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.seal.state import ROW_KEYS_KEPT, Seal
 from aspenfs.features.secrets.core.storage import ENTRIES, SealedStorage, term_of
 from aspenfs.host.system import SystemEntropy
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 from tests.support.secrets.cores import KeysHere, Secrets
 from tests.support.secrets.engines import run
 

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.core.storage import ENTRIES
 from aspenfs.features.secrets.core.system.rekey import read_share
-from aspenfs.kv.types import prefix_end
+from aspenfs.state_machine.types import prefix_end
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
 

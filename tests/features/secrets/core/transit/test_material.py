@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs.features.secrets.core.transit.material import RawMaterial, SigningOptions
-from tests.support.kv.subject import FakeEntropy
+from tests.support.state_machine.subject import FakeEntropy
 
 
 def test_a_key_for_hmacs_neither_encrypts_nor_signs() -> None:

@@ -9,9 +9,9 @@ import trio
 from aspenfs.features.secrets.core.audit.chain import ChainLink, ChainVerifier
 from aspenfs.features.secrets.core.audit.records import TrailHeads
 from aspenfs.features.secrets.service.audit.trail import AuditTrail, files
-from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB
-from tests.support.kv.subject import FakeClock, FakeEntropy
+from aspenfs.state_machine.memory_store import MemoryStore
+from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 FILE_BYTES = 300 * KIB
 

@@ -52,7 +52,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
-from aspenfs.kv.retry import Retry
+from aspenfs.state_machine.retry import Retry
 
 ROLES_TRIED_MAX: Final = 200  # by a login that names none
 _OLDER: Final = {

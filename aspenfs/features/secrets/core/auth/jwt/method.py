@@ -28,8 +28,8 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields
-from aspenfs.kv.levels import ISSUER_PROXY
-from aspenfs.kv.retry import Retry
+from aspenfs.state_machine.levels import ISSUER_PROXY
+from aspenfs.state_machine.retry import Retry
 
 _CONFIG: Final = "config"
 _ROLES: Final = "role/"

@@ -217,7 +217,7 @@ async def test_older_releases_can_read_the_configuration_until_they_are_gone(mon
         if level > 4:
             raise errors.UpgradeNeeded
 
-    monkeypatch.setattr("aspenfs.kv.memory_store.MemoryStore.require_level", at_level_4)
+    monkeypatch.setattr("aspenfs.state_machine.memory_store.MemoryStore.require_level", at_level_4)
     async with configured() as (node, issuer):
         with pytest.raises(errors.UpgradeNeeded):
             await node.configure(**issuer.browser_config(), proxy_url="http://127.0.0.1:3128")

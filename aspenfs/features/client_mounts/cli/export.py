@@ -1,0 +1,187 @@
+"""`aspen export`: creates, lists and deletes the subtrees that clients may mount."""
+
+import grp
+import os
+import pwd
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.client_mounts.cli.client import (
+    LINE_JSON,
+    address_option,
+    line_options,
+    line_params,
+    print_line,
+)
+from aspenfs.features.client_mounts.core.export import paths_text
+
+
+@click.group(
+    epilog="""\b
+Try:
+  aspen export create builds files/builds secrets/secret/ci:ro
+  aspen export list
+"""
+)
+def export() -> None:
+    """An export is a set of subtrees that other hosts mount as clients, without becoming members."""
+
+
+def _user(ctx: click.Context, param: click.Parameter, text: str | None) -> list[int] | None:
+    if text is None:
+        return None
+    user, _, group = text.partition(":")
+    try:
+        uid = int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
+        gid = uid
+        with suppress(KeyError, OverflowError):
+            gid = pwd.getpwuid(uid).pw_gid
+        if group:
+            gid = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+    except KeyError:
+        raise click.BadParameter(
+            f"this host does not know {text!r}: give numbers, such as 1000:1000"
+        ) from None
+    return [uid, gid]
+
+
+def _path(text: str, mountpoint: str, *, read_only: bool) -> tuple[bytes, bool]:
+    """Returns a path relative to the top of the tree, and whether it is writable."""
+    path = text.removesuffix(":ro")
+    return os.fsencode(path.removeprefix(mountpoint + "/")), not read_only and path == text
+
+
+def _user_text(described: Mapping[str, Any]) -> str:
+    ids = f"{described['uid']}:{described['gid']}"
+    with suppress(KeyError):
+        return f"{pwd.getpwuid(described['uid']).pw_name} ({ids})"
+    return ids
+
+
+@export.command(
+    epilog=f"""\b
+Examples:
+  aspen export create builds files/builds secrets/secret/ci:ro --user builder
+  aspen export create config kv/app files/etc --read-only --client web
+  aspen export create builds files/builds files/cache --replace
+
+\b
+With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "gid"}}}}, and unless
+it replaces one, {LINE_JSON}.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("name")
+@click.argument("paths", metavar="PATH[:ro]...", nargs=-1, required=True)
+@click.option("--read-only", is_flag=True, help="Make all paths read-only; :ro does that for one.")
+@click.option(
+    "--user",
+    metavar="USER[:GROUP]",
+    callback=_user,
+    help="As whom its clients act. Default: the owner of the first writable directory; for secrets, nobody.",
+)
+@click.option(
+    "--client", "client_name", metavar="NAME", help="The name of its first client. Default: its own."
+)
+@click.option("--replace", is_flag=True, help="Change the export NAME, and keep its clients.")
+@line_options
+@json_option
+@click.pass_context
+def create(
+    context: click.Context,
+    name: str,
+    paths: tuple[str, ...],
+    read_only: bool,
+    user: list[int] | None,
+    client_name: str | None,
+    replace: bool,
+    ttl_ms: int,
+    pinned: tuple[str, ...],
+    quiet: bool,
+    as_json: bool,
+) -> None:
+    """Make the export NAME, and print the line that mounts it on another host.
+
+    Each PATH is a directory in files/ or kv/, or a directory or a secret of a KV engine in secrets/.
+    """
+    has_ttl = context.get_parameter_source("ttl_ms") is not ParameterSource.DEFAULT
+    if replace and (client_name or pinned or has_ttl):
+        raise click.UsageError(
+            "--replace makes no client: give --client, --address and --ttl to `aspen client add`"
+        )
+    with failures(), context.obj.client() as control:
+        mountpoint = control.call("status").result["mountpoint"]
+        wanted = {"paths": [_path(path, mountpoint, read_only=read_only) for path in paths], "user": user}
+        line = line_params(client_name or name, ttl_ms, pinned)
+        made = control.call("export.create", name=name, replace=replace, **wanted, **line).result
+    if not (quiet or as_json):
+        click.echo(
+            f"export {name}: {paths_text(made['export'])}; its clients act as {_user_text(made['export'])}"
+        )
+    if not replace:
+        print_line(made, name, quiet=quiet, as_json=as_json)
+    elif as_json:
+        print_json(made)
+
+
+@export.command(
+    "list", epilog=f'With --json: [{{"name", "paths", "uid", "gid", "clients"}}].\n\n{EXIT_CODES_HELP}'
+)
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, as_json: bool) -> None:
+    """List the exports."""
+    with failures(), settings.client() as control:
+        found = control.call("export.list").result
+    if as_json:
+        print_json(found)
+        return
+    rows = [(one["name"], _user_text(one), str(len(one["clients"])), paths_text(one)) for one in found]
+    print_table(
+        ("EXPORT", "ACTS AS", "CLIENTS", "PATHS"), rows, empty="no exports: aspen export create makes one"
+    )
+
+
+@export.command(epilog=f'With --json: {{"line", "addresses", "policy"}}.\n\n{EXIT_CODES_HELP}')
+@click.argument("name")
+@address_option
+@json_option
+@click.pass_obj
+def line(settings: GlobalOptions, name: str, pinned: tuple[str, ...], as_json: bool) -> None:
+    """Print the public line of an export, for clients that log in. It has no secret.
+
+    \b
+    aspen attach DIR --line LINE --method jwt --role ROLE --proof-file FILE
+
+    The role must give its tokens the policy export-NAME.
+    """
+    with failures(), settings.client() as control:
+        made = control.call("export.line", name=name, addresses=list(pinned)).result
+    if as_json:
+        print_json(made)
+    else:
+        click.echo(made["line"])
+
+
+@export.command(epilog=EXIT_CODES_HELP)
+@click.argument("name")
+@json_option
+@click.pass_obj
+def delete(settings: GlobalOptions, name: str, as_json: bool) -> None:
+    """Delete an export, and revoke its clients. Its files, keys and secrets stay.
+
+    So does its policy export-NAME, if somebody has edited it.
+    """
+    with failures(), settings.client() as control:
+        revoked = control.call("export.delete", name=name).result
+    if as_json:
+        print_json({"name": name, "revoked": revoked})
+    else:
+        click.echo(f"export {name} is deleted" + (f"; revoked: {', '.join(revoked)}" if revoked else ""))

@@ -1,0 +1,49 @@
+"""Declares the feature client_mounts: the member's side of them. A client runs `daemon/client.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.features.record import Feature
+
+if TYPE_CHECKING:
+    from aspenfs.control.command import Command
+    from aspenfs.features.client_mounts.service.server import ClientServer
+    from aspenfs.features.resources import Resources
+
+
+def _make_service(resources: Resources) -> ClientServer:
+    from aspenfs.features.client_mounts.service.server import ClientServer
+
+    return ClientServer(resources)
+
+
+def _control(resources: Resources, server: ClientServer) -> Mapping[str, Command]:
+    from aspenfs.features.client_mounts.service.rpc import ExportControl
+
+    return ExportControl(server).commands()
+
+
+FEATURE: Final = Feature(
+    name="client_mounts",
+    requires=("files", "kv", "access", "secrets", "snapshots"),
+    make_service=_make_service,
+    commands={
+        "export": (
+            "aspenfs.features.client_mounts.cli.export",
+            "export",
+            "Subtrees for hosts that are no members.",
+        ),
+        "client": (
+            "aspenfs.features.client_mounts.cli.client",
+            "client",
+            "Who mounts exports: add, list, revoke.",
+        ),
+    },
+    control=_control,
+    run=lambda resources, server: server.run(),
+    drain=lambda server, hands_over: server.drain(hands_over),
+    figures=lambda server: server.figures(),
+    metric_prefix="clients",
+)

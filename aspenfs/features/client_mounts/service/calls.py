@@ -1,0 +1,786 @@
+"""Runs one call of a client on the member's trees.
+
+The arguments have the right types (`core/protocol.py`), and nothing else is trusted. So each method repeats
+what a kernel checks before it sends such a request: the types of inodes, the modes of handles, and
+permissions. It also keeps the call inside the export, and announces its changes to the other fronts.
+"""
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core import protocol
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
+from aspenfs.features.client_mounts.core.protocol import XATTR_PREFIX, Reference, WireCall
+from aspenfs.features.client_mounts.service.client_cache import ClientCache, Known
+from aspenfs.features.client_mounts.service.permissions import READ, SEARCH, WRITE, access_of, check_mode
+from aspenfs.features.client_mounts.service.session import Opened, Session
+from aspenfs.limits import FILE_BYTES_MAX, MIB
+from aspenfs.vfs.filesystem import retry_refusal
+from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
+from aspenfs.vfs.tree import (
+    FALLOC_KEEP_SIZE,
+    FALLOC_PUNCH_HOLE,
+    FALLOC_ZERO_RANGE,
+    Attr,
+    Invalidation,
+    OpenFile,
+    SetAttr,
+    Step,
+    Tree,
+    Usage,
+    must_append_whole,
+)
+from aspenfs.vfs.values.files import O_DRAFT, DraftFile, KeyFile, Value
+
+T = TypeVar("T")
+WireLock = tuple[int, bool, bool, int, int, int]
+OpenResult = tuple[bool, bool, bool, bytes | None]  # direct I/O, keeps pages, needs FLUSH, the whole content
+
+_OPEN_FLAGS: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_SYNC | O_DRAFT
+_ALLOCATE_MODES: Final = frozenset(
+    (
+        0,
+        FALLOC_KEEP_SIZE,
+        FALLOC_ZERO_RANGE,
+        FALLOC_ZERO_RANGE | FALLOC_KEEP_SIZE,
+        FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE,
+    )
+)
+_COPY_BYTES_MAX: Final = 64 * MIB  # of one call, which runs to its end even after a revocation
+_STEPS_A_TURN: Final = 64  # of a path; one that needs a walk to the exported directory counts as 16
+_CURSORS_MAX: Final = 64  # listings of one connection that are read page by page at the same time
+
+
+class ChangedSteps(errors.Stale):
+    """The call was not run, because the steps of its path with these `indexes` have changed."""
+
+    def __init__(self, indexes: list[int]) -> None:
+        super().__init__("the path has changed")
+        self.indexes = indexes
+
+
+class Cursors:
+    """The positions of a connection's unfinished listings. A tree's own cursor never comes from a client."""
+
+    def __init__(self) -> None:
+        self._cursors: dict[int, tuple[int, Any]] = {}
+        self._last = 0
+
+    def keep(self, number: int, behind: Any) -> int:
+        self._last += 1
+        self._cursors[self._last] = number, behind
+        self._cursors.pop(self._last - _CURSORS_MAX, None)
+        return self._last
+
+    def take(self, number: int, cursor: int) -> Any:
+        found = self._cursors.pop(cursor, None)
+        if found is None or found[0] != number:
+            raise errors.Conflict("this listing must begin again")
+        return found[1]
+
+
+class ClientCall:
+    """One call. `entries` collects the inodes whose attributes go with the answer, each with the count of its
+    changes when they were read.
+    """
+
+    def __init__(self, session: Session, cache: ClientCache, cursors: Cursors, call: WireCall) -> None:
+        self._session, self._cache, self._cursors, self._call = session, cache, cursors, call
+        self._member, self._user = session.member, session.user
+        self._filesystem, self._coherence = session.member.filesystem, session.member.coherence
+        self.entries: list[tuple[Known, int, Attr]] = []
+        self._used: list[Opened] = []
+
+    def run(self) -> Awaitable[Any]:
+        running: Awaitable[Any] = getattr(self, self._call.name)(*self._call.arguments)
+        return running
+
+    def wire_entries(self) -> list[Any]:
+        return [
+            (known.number, known.ticket, attr[1:], known.scope.tree.birth_time_ns(known.ino))
+            for known, _, attr in self.entries
+        ]
+
+    def end(self) -> list[Opened]:
+        """Returns the files that were released during the call and that no other call uses, to be closed."""
+        unused = []
+        for opened in self._used:
+            opened.uses -= 1
+            if opened.is_released and not opened.uses:
+                unused.append(opened)
+        return unused
+
+    # --- the inodes of a call ---
+
+    async def _find(self, reference: Reference, *, changes: bool = False) -> Known:
+        known = await self._cache.find(reference)
+        if changes and not known.path.is_writable:
+            raise errors.ReadOnly("this path is exported read-only")
+        return known
+
+    async def _attr(self, known: Known) -> Attr:
+        """Returns the attributes of an inode. Raises Stale if it has left the export, unless it is open."""
+        attr = await known.scope.tree.getattr(known.ino)
+        if known.number not in self._session.open_counts and not known.is_inside():
+            raise errors.Stale("this inode is no longer inside the export")
+        return attr
+
+    def _check(self, known: Known, attr: Attr, access: int) -> Awaitable[None]:
+        """Raises AccessDenied unless the user has this access. For secrets the policies decide."""
+        binds_owner = not known.path.is_writable and known.path.tree != SECRETS
+        return self._user.check(known.scope.tree, attr, access, binds_owner=binds_owner)
+
+    async def _existing(self, known: Known) -> Attr:
+        """Like `_attr`, but an inode that is gone raises Stale, and the kernel looks its name up again."""
+        try:
+            return await self._attr(known)
+        except errors.NotFound:
+            if known.path.tree == SECRETS:
+                raise
+            raise errors.Stale("this inode is gone") from None
+
+    async def _directory(self, known: Known, access: int) -> Attr:
+        attr = await self._attr(known)
+        if not stat.S_ISDIR(attr.mode):
+            raise errors.NotADirectory("not a directory")
+        await self._check(known, attr, access)
+        return attr
+
+    async def _changing(self, reference: Reference) -> tuple[Known, Tree, Attr]:
+        """Returns a directory in which the call changes a name, after the checks of its path."""
+        parent = await self._find(reference, changes=True)
+        await self._check_path(parent)
+        return parent, parent.scope.tree, await self._directory(parent, WRITE | SEARCH)
+
+    async def _child(self, parent: Known, name: bytes) -> Attr | None:
+        """Returns the attributes of an entry for a check of permissions, or None if it is absent."""
+        await self._coherence.before_lookup(parent.scope.tree, parent.ino, name)
+        with suppress(errors.NotFound):
+            attr = await parent.scope.tree.lookup(parent.ino, name)
+            self._cache.drop_if_unused(parent.path, attr.ino)
+            return attr
+        return None
+
+    async def _check_sticky(self, parent: Known, directory: Attr, name: bytes) -> None:
+        if directory.mode & stat.S_ISVTX and (child := await self._child(parent, name)) is not None:
+            self._user.check_removal(directory, child)
+
+    def _give(self, beside: Known, attr: Attr) -> Known:
+        """Adds an inode to the answer that is below the same exported path as `beside`."""
+        known = self._cache.keep(beside.path, attr.ino)
+        self.entries.append((known, known.changes, attr))
+        return known
+
+    async def _give_again(self, *inodes: Known) -> None:
+        """Adds the present attributes of inodes that the call has changed, which saves the client a call."""
+        for known in inodes:
+            with suppress(errors.AspenError):
+                self._give(known, await self._attr(known))
+
+    # --- paths and changes ---
+
+    async def _check_path(self, reached: Known) -> None:
+        """Waits for a barrier for the call's path. Raises ChangedSteps if a name in it has changed, or is not
+        known to this connection (docs/dev/design/coherence.md, "Calls by path").
+        """
+        known, path = self._cache.known, self._call.path
+        steps: list[Step] = reached.scope.steps(reached.path)
+        is_narrow = reached.path.tree == FILES
+        for parent, name, child in path:
+            if child in known and known[child].scope is not reached.scope:
+                is_narrow = False
+            elif parent in known and child in known:
+                steps.append((known[parent].ino, name, known[child].ino))
+        if is_narrow:
+            await self._member.files.tree.before_path(steps, ())
+        else:
+            await self._coherence.barrier()
+        changed, inside, work = list[int](), set[int](), 0
+        for index, (parent, name, child) in reversed(list(enumerate(path))):  # from the top down
+            if work >= _STEPS_A_TURN:
+                work = 0
+                await trio.lowlevel.checkpoint()
+            work += 1 if parent in inside else _STEPS_A_TURN // 4
+            if await self._holds(parent, name, child, inside):
+                inside.add(child)
+            else:
+                changed.append(index)
+        if changed:
+            raise ChangedSteps(changed[::-1])
+
+    async def _holds(self, parent: int, name: bytes, child: int, inside: set[int]) -> bool:
+        """Whether a step holds. None does outside the export, or it would confirm guesses of names there.
+        `inside` has the numbers that need no check for that.
+        """
+        above, below = self._cache.known.get(parent), self._cache.known.get(child)
+        with suppress(errors.NotFound, errors.NotADirectory, errors.Stale):
+            if below is not None and parent < 0:
+                return await below.scope.root(below.path) == below.ino
+            if below is not None and above is not None and above.scope is below.scope:
+                is_inside = parent in inside or above.is_inside()
+                return is_inside and above.scope.tree.entry_is(above.ino, name, below.ino)
+        return False
+
+    async def _change(self, operation: Callable[[], Awaitable[T]], *names: tuple[Known, bytes]) -> T:
+        """Runs a change of these names, and announces it."""
+        tree, changed = names[0][0].scope.tree, [(parent.ino, name) for parent, name in names]
+        change = partial(self._filesystem.change_names, tree, changed, operation, self._cache)
+        return await retry_refusal(self._coherence, change)
+
+    def _announce(self, tree: int, ino: int, *, data: bool) -> None:
+        if tree != SECRETS:
+            self._filesystem.announce(self._session.scopes[tree].tree, Invalidation(ino, data), self._cache)
+        if tree == KV:
+            self._cache.weigh(KV << protocol.TREE_SHIFT | ino)
+
+    async def _commit(self) -> None:
+        """Waits for the commit that a member with `nowsync` has not waited for. A client is not told of its
+        member's later losses.
+        """
+        files = self._member.files.tree
+        if files.volume.delegations.nowsync and not files.store.alone:
+            await files.gate.sync()
+
+    async def _made(self, parent: Known, attr: Attr) -> None:
+        self._give(parent, attr)
+        await self._commit()
+        await self._give_again(parent)
+
+    # --- reading ---
+
+    async def lookup(self, reference: Reference, name: bytes) -> None:
+        parent = await self._find(reference)
+        tree = parent.scope.tree
+        await self._coherence.before_lookup(tree, parent.ino, name)
+        try:
+            directory = await self._directory(parent, SEARCH)
+            changes = parent.changes
+            attr = await tree.lookup_by(parent.ino, name, self._user)
+            if self._is_hidden(parent, attr):
+                raise errors.NotFound(name)
+            self._give(parent, attr)
+            self.entries.append((parent, changes, directory))
+        except errors.NotFound:
+            if self._call.path:
+                await self._check_path(parent)
+            raise
+
+    def _is_hidden(self, directory: Known, attr: Attr) -> bool:
+        """Whether an entry is a new key that another mount has not stored yet."""
+        number = directory.path.tree << protocol.TREE_SHIFT | attr.ino
+        return directory.scope.tree.is_provisional(attr.ino) and number not in self._session.open_counts
+
+    async def lookup_all(self, reference: Reference, names: Sequence[bytes]) -> list[bool]:
+        """Returns whether each name exists; the entries are those of the ones that do."""
+        directory = await self._find(reference)
+        await self._directory(directory, READ | SEARCH)
+        return await self._give_all(directory, names)
+
+    async def _give_all(self, directory: Known, names: Sequence[bytes]) -> list[bool]:
+        tree = directory.scope.tree
+        await self._coherence.before_entries(tree, directory.ino, names)
+        found = await tree.lookup_all(directory.ino, names)
+        found = [None if attr is None or self._is_hidden(directory, attr) else attr for attr in found]
+        for attr in filter(None, found):
+            self._give(directory, attr)
+        return [attr is not None for attr in found]
+
+    async def listing(self, reference: Reference, version: int | None, cursor: int | None) -> Any:
+        """Returns None if the directory's names still have `version`. Otherwise it returns their version, a
+        page of them, the cursor of the next page, and for a small directory the result of `lookup_all`.
+        """
+        directory = await self._find(reference)
+        tree, ino = directory.scope.tree, directory.ino
+        if cursor is None:
+            if self._call.path:
+                await self._check_path(directory)
+            await self._coherence.before_listing(tree, ino)
+        attr = await self._directory(directory, READ)
+        if version is not None and version == tree.listing_version(ino):
+            return None
+        changes = directory.changes
+        await tree.prepare_listing(ino)
+        behind = None if cursor is None else self._cursors.take(directory.number, cursor)
+        version = tree.listing_version(ino)
+        names, behind = tree.list_names(ino, behind, protocol.NAMES_MAX)
+        found = None
+        if cursor is None and behind is None and len(names) <= protocol.ENTRIES_MAX:
+            with suppress(errors.AccessDenied):
+                await self._check(directory, attr, SEARCH)
+                found = await self._give_all(directory, names)
+        self.entries.append((directory, changes, attr))
+        return version, names, None if behind is None else self._cursors.keep(directory.number, behind), found
+
+    async def getattr(self, reference: Reference) -> None:
+        known = await self._find(reference)
+        await self._coherence.before_read(known.scope.tree, known.ino)
+        self._give(known, await self._attr(known))
+
+    async def readlink(self, reference: Reference) -> bytes:
+        known = await self._find(reference)
+        if not stat.S_ISLNK((await self._existing(known)).mode):
+            raise errors.InvalidArgument("not a symbolic link")
+        return await known.scope.tree.readlink(known.ino)
+
+    async def statfs(self, reference: Reference | None) -> Usage:
+        whole = self._member.files.tree
+        if reference is None:
+            return await whole.statfs()
+        known = await self._find(reference)
+        await self._attr(known)
+        return await known.scope.tree.statfs_at(known.ino, whole)
+
+    # --- attributes ---
+
+    async def setattr(self, reference: Reference, fields: tuple[int | None, ...]) -> None:
+        known, wanted = await self._find(reference, changes=True), SetAttr(*fields)
+        tree, ino = known.scope.tree, known.ino
+        if self._call.path:
+            await self._check_path(known)
+
+        async def change() -> Attr:
+            attr = await self._existing(known)
+            allowed = await self._user.check_setattr(tree, attr, wanted, self._member.clock.time_ns())
+            if wanted.size is not None:
+                _check_regular(attr)
+                _check_end(wanted.size)
+                if not self._has_open_for_writing(known):
+                    await self._user.check(tree, attr, WRITE)
+            return await tree.setattr(ino, allowed, self._user)
+
+        try:
+            self._give(known, await retry_refusal(self._coherence, change))
+        finally:
+            self._announce(known.path.tree, ino, data=wanted.size is not None)
+        await self._commit()
+
+    def _has_open_for_writing(self, known: Known) -> bool:
+        return known.number in self._session.open_counts and any(
+            opened.number == known.number and opened.flags & os.O_ACCMODE
+            for opened in self._session.handles.values()
+        )
+
+    async def _attributed(self, reference: Reference, name: bytes, access: int) -> Known:
+        """Returns the inode of a call on an extended attribute, with the checks of xattr(7)."""
+        known = await self._find(reference, changes=access == WRITE)
+        await self._coherence.before_read(known.scope.tree, known.ino)
+        attr = await self._existing(known)
+        if not name.startswith(XATTR_PREFIX) or not (stat.S_ISREG(attr.mode) or stat.S_ISDIR(attr.mode)):
+            if access == WRITE:
+                raise errors.NotPermitted("a client sets only user.* attributes, of files and directories")
+            raise errors.NoAttribute("a client reads only user.* attributes")
+        if access == WRITE and stat.S_ISDIR(attr.mode):
+            self._user.check_removal(attr, attr)
+        await self._check(known, attr, access)
+        return known
+
+    async def getxattr(self, reference: Reference, name: bytes) -> bytes:
+        known = await self._attributed(reference, name, READ)
+        return await known.scope.tree.getxattr(known.ino, name)
+
+    async def listxattr(self, reference: Reference) -> Sequence[bytes]:
+        known = await self._find(reference)
+        await self._coherence.before_read(known.scope.tree, known.ino)
+        await self._existing(known)
+        return [name for name in await known.scope.tree.listxattr(known.ino) if name.startswith(XATTR_PREFIX)]
+
+    async def setxattr(self, reference: Reference, name: bytes, value: bytes) -> None:
+        known = await self._attributed(reference, name, WRITE)
+        await self._change_inode(
+            known, partial(known.scope.tree.setxattr, known.ino, name, value, self._user)
+        )
+
+    async def removexattr(self, reference: Reference, name: bytes) -> None:
+        known = await self._attributed(reference, name, WRITE)
+        await self._change_inode(known, partial(known.scope.tree.removexattr, known.ino, name, self._user))
+
+    async def _change_inode(self, known: Known, operation: Callable[[], Awaitable[None]]) -> None:
+        await retry_refusal(self._coherence, operation)
+        self._announce(known.path.tree, known.ino, data=False)
+        await self._commit()
+
+    # --- names ---
+
+    async def mknod(self, reference: Reference, name: bytes, mode: int) -> None:
+        if stat.S_IFMT(mode) not in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
+            raise errors.NotPermitted("a client cannot make devices")
+        check_mode(mode)
+        parent, tree, _ = await self._changing(reference)
+        make = partial(tree.mknod, parent.ino, name, mode, 0, self._user)
+        await self._made(parent, await self._change(make, (parent, name)))
+
+    async def mkdir(self, reference: Reference, name: bytes, mode: int) -> None:
+        parent, tree, _ = await self._changing(reference)
+        make = partial(tree.mkdir, parent.ino, name, mode & 0o1777, self._user)
+        await self._made(parent, await self._change(make, (parent, name)))
+
+    async def symlink(self, reference: Reference, name: bytes, target: bytes) -> None:
+        parent, tree, _ = await self._changing(reference)
+        make = partial(tree.symlink, parent.ino, name, target, self._user)
+        await self._made(parent, await self._change(make, (parent, name)))
+
+    async def link(self, source: Reference, reference: Reference, name: bytes) -> None:
+        known = await self._find(source)
+        parent, tree, _ = await self._changing(reference)
+        _check_same_path(known, parent)
+        attr = await self._existing(known)
+        if stat.S_ISDIR(attr.mode):
+            raise errors.NotPermitted("a directory has one name")
+        if not self._user.owns(attr):  # fs.protected_hardlinks
+            try:
+                _check_regular(attr)
+                check_mode(attr.mode)
+                await self._user.check(tree, attr, READ | WRITE)
+            except errors.AspenError:
+                raise errors.NotPermitted("only its owner may link this inode") from None
+        link = partial(tree.link_by, known.ino, parent.ino, name, self._user)
+        attr = await self._change(link, (parent, name))
+        self._announce(known.path.tree, known.ino, data=False)
+        await self._made(parent, attr)
+
+    async def unlink(self, reference: Reference, name: bytes) -> None:
+        await self._remove(reference, name, is_directory=False)
+
+    async def rmdir(self, reference: Reference, name: bytes) -> None:
+        await self._remove(reference, name, is_directory=True)
+
+    async def _remove(self, reference: Reference, name: bytes, *, is_directory: bool) -> None:
+        parent, tree, directory = await self._changing(reference)
+        await self._check_sticky(parent, directory, name)
+        remove = partial(tree.rmdir_by if is_directory else tree.unlink_by, parent.ino, name, self._user)
+        await self._change(remove, (parent, name))
+        await self._commit()
+        await self._give_again(parent)
+
+    async def rename(
+        self, source: Reference, name: bytes, target: Reference, new_name: bytes, flags: int
+    ) -> None:
+        if flags not in (0, RENAME_NOREPLACE, RENAME_EXCHANGE):
+            raise errors.NotPermitted("a client cannot make a whiteout, which is a device")
+        new_parent = await self._find(target)
+        parent, tree, directory = await self._changing(source)
+        _check_same_path(parent, new_parent)
+        new_directory = await self._directory(new_parent, WRITE | SEARCH)
+        await self._check_sticky(parent, directory, name)
+        await self._check_sticky(new_parent, new_directory, new_name)
+        if parent.ino != new_parent.ino and self._user.uid:  # the `..` of a directory changes
+            for moved in [(parent, name), (new_parent, new_name)][: 2 if flags == RENAME_EXCHANGE else 1]:
+                if (child := await self._child(*moved)) is not None and stat.S_ISDIR(child.mode):
+                    await self._user.check(tree, child, WRITE)
+        rename = partial(tree.rename, parent.ino, name, new_parent.ino, new_name, flags, self._user)
+        await self._change(rename, (parent, name), (new_parent, new_name))
+        await self._commit()
+        await self._give_again(parent, new_parent)
+
+    # --- opening ---
+
+    async def open(self, reference: Reference, handle: int, flags: int, wants_content: bool) -> OpenResult:
+        flags &= _OPEN_FLAGS & ~os.O_EXCL
+        known = await self._find(reference, changes=bool(access_of(flags) & WRITE))
+        await self._check_path(known)
+        await self._check_store(known.path.tree, flags)
+        target = await self._open(known, handle, flags)
+        changes, content = known.changes, None
+        with suppress(errors.AspenError):  # the file is open, and a read reports the error
+            attr = await self._attr(known)
+            is_read = flags & os.O_ACCMODE == os.O_RDONLY and (wants_content or target.direct_io)
+            if is_read and isinstance(target, KeyFile):  # the client takes the mtime for the content's origin
+                is_read = (await target.load()).origin == attr.mtime_ns
+            if is_read and attr.size <= protocol.CONTENT_BYTES_MAX:
+                content = await target.read(0, protocol.CONTENT_BYTES_MAX + 1)
+                content = content if len(content) <= protocol.CONTENT_BYTES_MAX else None
+            self.entries.append((known, changes, attr))
+        return target.direct_io, target.keep_cache, target.needs_flush, content
+
+    async def _check_store(self, tree: int, flags: int = os.O_TRUNC) -> None:
+        """Raises NoQuorum or NoSpace before a draft is begun or written, since shells ignore close(2)."""
+        if tree in (KV, SECRETS) and flags & os.O_TRUNC and self._filesystem.values is not None:
+            await self._filesystem.values.shared.check_store()
+
+    async def _open(self, known: Known, handle: int, flags: int, *, is_again: bool = False) -> OpenFile:
+        tree = known.scope.tree
+        await self._coherence.before_read(tree, known.ino)
+        attr = await self._existing(known)
+        _check_regular(attr)
+        if known.has_left:  # though another handle has it open
+            raise errors.Stale("this key is no longer inside the export")
+        if not (is_again and self._user.owns(attr)):
+            await self._check(known, attr, access_of(flags))
+        with self._session.opening():
+            try:
+                target = await tree.open(known.ino, flags, self._user)
+            finally:
+                if flags & os.O_TRUNC and not (flags & O_DRAFT and tree.has_keys):
+                    self._announce(known.path.tree, known.ino, data=True)
+        await self._add(known, handle, flags, target, is_changed=bool(flags & os.O_TRUNC))
+        return target
+
+    async def _add(
+        self, known: Known, handle: int, flags: int, target: OpenFile, *, is_changed: bool
+    ) -> None:
+        target.direct_io = target.direct_io or must_append_whole(flags, alone=False)
+        self._cache.keep(known.path, known.ino)  # it may have been dropped while the call waited
+        opened = Opened(known.path, known.number, flags, target, is_changed=is_changed)
+        await self._session.add(handle, opened)
+        if is_changed and not flags & os.O_ACCMODE:  # no FLUSH follows
+            await self._commit()
+
+    async def reopen(self, reference: Reference, handle: int, flags: int) -> tuple[int, bytes] | None:
+        """Goes on with a file that was opened in an earlier connection, which may have been to another
+        member. If the session has kept it, the result is its inode's number and ticket, which a rename may
+        have changed. A secret is never read twice for one open file.
+        """
+        if (opened := self._session.handles.get(handle)) is not None:
+            opened.is_resumed = True
+            kept = self._cache.keep(opened.path, opened.ino) if opened.fh else None
+            return None if kept is None else (kept.number, kept.ticket)
+        flags &= _OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC)
+        known = await self._find(reference, changes=bool(flags & os.O_ACCMODE))
+        if known.path.tree == SECRETS:
+            raise errors.Lost("this open secret was in the memory of another daemon")
+        await self._open(known, handle, flags, is_again=True)
+        return None
+
+    async def create(
+        self, reference: Reference, name: bytes | None, handle: int, mode: int, flags: int
+    ) -> OpenResult:
+        """Creates and opens a file; without a `name` for O_TMPFILE."""
+        check_mode(mode)
+        flags &= _OPEN_FLAGS
+        parent, tree, _ = await self._changing(reference)
+        await self._check_store(parent.path.tree, flags)
+        with self._session.opening():
+            if name is None:
+                make = partial(tree.make_unnamed, parent.ino, mode, flags, self._user)
+                attr, target = await retry_refusal(self._coherence, make)
+            else:
+                create = partial(tree.create, parent.ino, name, mode, flags, self._user)
+                attr, target = await self._change(create, (parent, name))
+        await self._add(self._give(parent, attr), handle, flags, target, is_changed=True)
+        if flags & os.O_TRUNC:  # the file may have existed
+            self._announce(parent.path.tree, attr.ino, data=True)
+        if flags & os.O_EXCL:
+            await self._commit()
+        await self._give_again(parent)
+        return target.direct_io, target.keep_cache, target.needs_flush, None
+
+    # --- open files ---
+
+    def _file(self, handle: int) -> Opened:
+        """Returns an open file, which stays open until the call has ended."""
+        opened = self._session.file(handle)
+        opened.uses += 1
+        self._used.append(opened)
+        return opened
+
+    def _readable(self, handle: int) -> Opened:
+        opened = self._file(handle)
+        if opened.flags & os.O_ACCMODE not in (os.O_RDONLY, os.O_RDWR):
+            raise errors.BadHandle("not open for reading")
+        return opened
+
+    def _writable(self, handle: int, end: int) -> Opened:
+        opened = self._file(handle)
+        if opened.flags & os.O_ACCMODE not in (os.O_WRONLY, os.O_RDWR):
+            raise errors.BadHandle("not open for writing")
+        _check_end(end)
+        opened.is_changed = True
+        return opened
+
+    async def _change_data(self, opened: Opened, change: Awaitable[T]) -> T:
+        try:
+            return await change
+        finally:
+            self._announce(opened.path.tree, opened.ino, data=True)
+
+    async def read(self, handle: int, offset: int, size: int) -> bytes:
+        opened = self._readable(handle)
+        return await opened.target.read(offset, size) if size and offset < FILE_BYTES_MAX else b""
+
+    async def write(self, handle: int, offset: int, data: bytes, appends: bool) -> int:
+        """Writes as an unprivileged process does, so that it clears set-ID bits."""
+        opened = self._writable(handle, offset + len(data))
+        if not data:
+            return 0
+        if isinstance(opened.target, DraftFile):
+            try:
+                await self._check_store(SECRETS)
+                await opened.target.check_write()
+            except errors.AspenError as error:
+                opened.target.buffer.refuse(error)
+                raise
+        opened.target.appends = appends
+        return await self._change_data(opened, opened.target.write(offset, data, False, True))
+
+    async def write_behind(self, handle: int, offset: int, data: bytes, appends: bool) -> None:
+        """Writes bytes whose write(2) has returned. After a failure the following ones fail too, since they
+        would land behind a gap.
+        """
+        opened = self._file(handle)
+        if opened.failure is not None:
+            raise opened.failure.with_traceback(None)
+        try:
+            if await self.write(handle, offset, data, appends) < len(data):
+                raise errors.TooLarge("the file cannot grow any more")
+        except errors.AspenError as error:
+            opened.failure = error
+            raise
+
+    async def load(self, handle: int) -> Value:
+        return await _key(self._readable(handle)).load()
+
+    async def check_write(self, handle: int) -> None:
+        await self._check_store(self._writable(handle, 0).path.tree)
+
+    async def replace(self, handle: int, content: bytes, unless_since_ns: int | None) -> None:
+        opened = self._writable(handle, 0)
+        await self._change_data(opened, _key(opened).replace(content, unless_since_ns))
+        if (known := self._cache.known.get(opened.number)) is not None:
+            await self._give_again(known)
+
+    async def allocate(self, handle: int, mode: int, offset: int, length: int) -> None:
+        opened = self._writable(handle, offset + length)
+        if mode not in _ALLOCATE_MODES or not length:
+            raise errors.NotSupported("this mode of fallocate(2)")
+        await self._change_data(opened, opened.target.allocate(mode, offset, length, True))
+
+    async def seek(self, handle: int, offset: int, whence: int) -> int | None:
+        if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
+            raise errors.InvalidArgument("the kernel answers all other seeks itself")
+        return await self._file(handle).target.seek(offset, whence)
+
+    async def copy(
+        self, handle: int, offset: int, target_handle: int, target_offset: int, length: int
+    ) -> int:
+        source, target = self._readable(handle), self._writable(target_handle, target_offset)
+        length = min(length, _COPY_BYTES_MAX, FILE_BYTES_MAX - max(offset, target_offset))
+        if source.number == target.number and abs(offset - target_offset) < length:
+            raise errors.InvalidArgument("the ranges overlap")
+        if length <= 0:
+            return 0
+        return await self._change_data(
+            target, source.target.copy(offset, target.target, target_offset, length, True)
+        )
+
+    async def flush(self, handle: int) -> None:
+        opened = self._file(handle)
+        if isinstance(opened.target, DraftFile) and opened.target.draft_size:  # from a client of 0.3.0
+            await opened.target.commit()
+        await opened.target.flush(0)
+        await self._commit()
+        if opened.fh and (known := self._cache.known.get(opened.number)) is not None:
+            await self._give_again(known)
+
+    async def fsync(self, handle: int, data_only: bool) -> None:
+        opened = self._file(handle)
+        failure = opened.sync_failure if opened.is_resumed else None
+        try:
+            await opened.target.sync(data_only)
+        except errors.AspenError as error:
+            failure = error
+        is_loss = not isinstance(failure, errors.NoQuorum | errors.BucketError)
+        opened.sync_failure, opened.is_resumed = failure if is_loss else None, False
+        if failure is not None:
+            raise failure
+
+    async def release(self, handle: int) -> None:
+        await self._session.release(handle, stores=True)
+
+    async def discard(self, handle: int) -> None:
+        """Releases a file that no program has closed, so a secret that is open for writing is not stored."""
+        await self._session.release(handle, stores=False)
+
+    # --- locks ---
+
+    def _lock(self, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:
+        opened, (owner, is_flock, is_exclusive, start, end, _) = self._file(handle), fields
+        if not opened.fh or not self._member.has_locks:
+            raise errors.NoLocks("this file has no locks, or the member must be mounted again to share them")
+        if start > end or (is_flock and (start, end) != (0, END_MAX)):
+            raise errors.InvalidArgument("not a range")
+        lock = Lock(0, self._session.owner_of(owner), is_flock, is_exclusive, start, end, opened.fh, 0, 0)
+        return opened, self._session.scopes[opened.path.tree].tree, lock
+
+    async def lock(self, handle: int, fields: WireLock, waits: bool = False) -> None:
+        opened, tree, lock = self._lock(handle, fields)
+        if not lock.is_flock and opened.flags & os.O_ACCMODE == (
+            os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
+        ):
+            raise errors.BadHandle("the file is not open for this kind of lock")
+        self._session.check_lock_room()
+        await retry_refusal(self._coherence, partial(tree.lock, opened.ino, lock, waits=waits))
+        if opened.is_released:  # while the call waited
+            raise errors.BadHandle("the file was closed")
+        self._session.note_locks(opened, partial(with_lock, wanted=lock))
+        opened.target.lock_granted()
+        opened.pid = fields[-1]
+
+    async def wait_for_lock(self, handle: int, fields: WireLock) -> None:
+        await self.lock(handle, fields, waits=True)
+
+    async def unlock(self, handle: int, fields: WireLock) -> None:
+        opened, tree, lock = self._lock(handle, fields)
+        rest = partial(without_range, owner=lock, start=lock.start, end=lock.end)
+        self._session.note_locks(opened, rest, may_grow=False)
+        await tree.unlock(opened.ino, lock)
+
+    async def test_lock(self, handle: int, fields: WireLock) -> tuple[bool, int, int, int] | None:
+        """Returns a conflicting lock: whether it is exclusive, its range, and its pid on this client."""
+        opened, tree, lock = self._lock(handle, fields)
+        await self._coherence.barrier()
+        if (found := await tree.test_lock(opened.ino, lock)) is None:
+            return None
+        is_here = found.host == self._member.files.tree.store.node_id
+        pids = (own.pid for own in self._session.handles.values() if is_here and own.fh == found.handle)
+        return found.is_exclusive, found.start, found.end, next(pids, 0)
+
+    async def close_locks(self, handle: int, owner: int) -> None:
+        """Releases the fcntl(2) locks of a process that closes a descriptor."""
+        opened, owner = self._file(handle), self._session.owner_of(owner)
+        self._session.note_locks(
+            opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0))
+        )
+        if opened.fh and (released := self._filesystem.closed(opened.fh, owner)) is not None:
+            await released.wait()
+
+    # --- the session ---
+
+    async def forget(self, numbers: Sequence[int]) -> None:
+        self._cache.forget(numbers)
+
+    async def sync(self) -> None:
+        await self._member.files.tree.gate.sync()
+
+    async def detach(self) -> None:
+        await self._session.close(self._session.take_all())
+
+
+def _key(opened: Opened) -> KeyFile:
+    if not isinstance(opened.target, KeyFile):
+        raise errors.BadHandle("not an open key")
+    return opened.target
+
+
+def _check_regular(attr: Attr) -> None:
+    if stat.S_ISDIR(attr.mode):
+        raise errors.IsADirectory("a directory has no content")
+    if not stat.S_ISREG(attr.mode):
+        raise errors.InvalidArgument("not a regular file")
+
+
+def _check_end(end: int) -> None:
+    if end > FILE_BYTES_MAX:
+        raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+
+
+def _check_same_path(one: Known, other: Known) -> None:
+    if one.path != other.path:
+        raise errors.CrossTree("each exported path is like a file system of its own")

@@ -1,0 +1,309 @@
+"""The member's end of one client's connection: takes calls within their limits, and runs them in turn.
+
+One call of a connection begins in each turn of the loop, so a client with many waiting calls slows the others
+no more than one with a single call. When the connection breaks, calls run to their end, unless the client may
+have repeated them at another member by then.
+"""
+
+import logging
+import os
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import frames
+from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
+from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.cluster.peers.tls_stream import TlsStream
+from aspenfs.features.client_mounts.core import protocol
+from aspenfs.features.client_mounts.core.export import FILES
+from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice, WireCall
+from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
+from aspenfs.features.client_mounts.service.client_cache import ClientCache
+from aspenfs.features.client_mounts.service.session import Session
+from aspenfs.features.client_mounts.service.throttle import Throttle
+from aspenfs.features.files.tree.open_files import OpenInode
+from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
+from aspenfs.vfs.tree import OpenFile
+
+log = logging.getLogger(__name__)
+
+_UNREAD_BYTES_MAX: Final = 4 * MIB  # of answers; no call begins while the client leaves more unread
+_QUEUED_BYTES_MAX: Final = _UNREAD_BYTES_MAX + 3 * protocol.CALL_BYTES_MAX  # with notices; then it is cut off
+_SIGNALS_MAX: Final = 4 * protocol.LOCK_WAITS_MAX  # pings and cancellations in a second
+# After this silence of the member its client may have gone elsewhere, and repeated its calls there.
+_STALL_S: Final = (PEER_IDLE_MS - PEER_PING_MS / 2) / 1000
+_LAST_CALLS_S: Final = PROPOSAL_TIMEOUT_MS / 1000 + 1
+_LAST_SLOW_CALLS_S: Final = 0.5
+_LAST_WORD_S: Final = 1.0
+_DATA_CALLS: Final = frozenset({"read", "write", "write_behind", "flush", "fsync"})  # their bytes bound them
+
+
+class ClientChannel(PeerChannel):
+    """A connection from a client. Its calls run in `tasks`, which outlasts it. `ended` is called, and
+    `is_idle` is set, when the connection and all its calls have ended.
+    """
+
+    def __init__(
+        self,
+        stream: TlsStream,
+        session: Session,
+        attach: Attach,
+        address: str,
+        tasks: trio.Nursery,
+        ended: Callable[["ClientChannel"], None],
+    ) -> None:
+        super().__init__(stream)
+        self.session, self.attach, self.address = session, attach, address
+        self.cache, self._cursors = ClientCache(session, self.notify), Cursors()
+        self.since_ns, self.call_count = session.member.clock.time_ns(), 0
+        self.is_idle, self.is_leaving, self.has_detached = trio.Event(), False, False
+        self._tasks, self._ended = tasks, ended
+        self._queue: deque[WireCall] = deque()
+        self._weights: dict[int, int | None] = {}  # of the unanswered calls; None: it waits for a lock
+        self._weight = self._lock_waits = self._signals = 0
+        self._running: dict[int, trio.CancelScope] = {}
+        self._slow: set[trio.CancelScope] = set()  # of those, see `protocol.SLOW`
+        self._changed = trio.Event()  # the queue, or the running calls
+        self._alive_at, self._throttle = trio.current_time(), Throttle()
+
+    async def run(self) -> None:
+        self._tasks.start_soon(self._dispatch)
+        await super().run()
+
+    def end(self, cause: str, farewell: errors.AspenError | None = None) -> None:
+        self._stop_calls()
+        if trio.current_time() - min(self.heard_at, self._alive_at) > _STALL_S:
+            self._abandon()
+        super().end(cause, farewell)
+
+    def notify(self, notice: tuple[Any, ...]) -> None:
+        if not self.cause:
+            self.push(frames.encode(PeerFrameType.NOTICE, notice))
+            self._check_unread()
+
+    def _check_unread(self) -> None:
+        if self.queued_bytes > _QUEUED_BYTES_MAX:
+            self.end("it does not read what it is sent")
+
+    def _check_memory(self) -> None:
+        self._check_unread()
+        if not self.cache.trim_removed():
+            self.has_detached = True
+            self.end("it keeps too many removed keys open")
+
+    # --- receiving ---
+
+    async def _read(self) -> None:
+        guard = FrameGuard(0)
+
+        def take(received: list[memoryview]) -> None:
+            self._check_stall()
+            for frame in received:
+                with guard:
+                    self._take_frame(*frames.split(frame))
+
+        await self.stream.serve(protocol.FRAME_BYTES_MAX, take)
+
+    def _take_frame(self, kind: int, payload: memoryview) -> None:
+        if kind == PeerFrameType.REQUEST:
+            self._take_call(protocol.check_call(frames.unpack(payload, protocol.ITEMS_MAX)), len(payload))
+            return
+        self._signals += 1
+        if self._signals > _SIGNALS_MAX or kind not in (PeerFrameType.PING, PeerFrameType.CANCEL):
+            raise errors.ProtocolError("a frame that a client does not send, or not so often")
+        (number,) = frames.decode_numbers(payload, 1)
+        if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None and not self.is_leaving:
+            self._running.setdefault(number, trio.CancelScope()).cancel()
+
+    def _take_call(self, call: WireCall, frame_bytes: int) -> None:
+        if call.name == protocol.LOCK_WAIT:
+            weight, is_allowed = None, self._lock_waits < protocol.LOCK_WAITS_MAX
+        else:
+            weight, count = protocol.weight(call.name, call.arguments, frame_bytes), len(self._weights)
+            is_allowed = (
+                count - self._lock_waits < protocol.CALLS_MAX and self._weight < protocol.CALL_BYTES_MAX
+            )
+        if not is_allowed or call.number in self._weights:
+            raise errors.ProtocolError("more calls under way than a client may have")
+        self._weights[call.number] = weight
+        self._weight += weight or 0
+        self._lock_waits += weight is None
+        if not self.is_leaving:
+            self._queue.append(call)
+            self._changed.set()
+
+    def _on_ping_interval(self) -> None:
+        self._check_stall()
+        self._check_memory()
+        self._alive_at, self._signals = trio.current_time(), 0
+        self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
+
+    def _check_stall(self) -> None:
+        if trio.current_time() - self._alive_at > _STALL_S:
+            self.give_up("the member has stalled", returns=True)
+
+    def give_up(self, cause: str, *, returns: bool) -> None:
+        """Cancels all calls and says goodbye."""
+        if not self.is_leaving:
+            self._stop_calls()
+            self._tasks.start_soon(self._say, Goodbye(cause, returns, tuple(self._running), None))
+        self._abandon()
+
+    def _abandon(self) -> None:
+        """Cancels the calls. The client may repeat them elsewhere, and late writes would undo newer ones."""
+        for scope in self._running.values():
+            scope.cancel()
+        for opened in self.session.handles.values():
+            if opened.is_changed and opened.path.tree == FILES:  # its buffered writes too
+                self.session.member.files.tree.gate.abandon(opened.ino)
+
+    # --- running ---
+
+    async def _dispatch(self) -> None:
+        while not (self.is_leaving and not self._running and self.over.is_set()):
+            if not self._queue or self.queued_bytes > _UNREAD_BYTES_MAX:
+                await self._wait()
+                continue
+            if self._throttle.rest_s:
+                rest_s, self._throttle.rest_s = self._throttle.rest_s, 0.0
+                with trio.move_on_after(rest_s):
+                    await self.over.wait()
+                continue
+            call = self._queue.popleft()
+            scope = self._running.setdefault(call.number, trio.CancelScope())
+            if call.name in protocol.ORDERED:
+                await self._run(call, scope)
+            else:
+                self._tasks.start_soon(self._run, call, scope)
+            if self._queue:
+                await trio.lowlevel.checkpoint()
+        self.cache.close()
+        self._ended(self)
+        self.is_idle.set()
+
+    async def _wait(self) -> None:
+        if self.is_leaving and not self._running:
+            await self.over.wait()
+        elif self._queue:
+            with trio.move_on_after(_LAST_WORD_S):  # a connection that has ended drains no more
+                await self.drained_to(_UNREAD_BYTES_MAX)
+        else:
+            self._changed = trio.Event()
+            await self._changed.wait()
+
+    async def _run(self, wire: WireCall, scope: trio.CancelScope) -> None:
+        call = ClientCall(self.session, self.cache, self._cursors, wire)
+        outcome: Any = errors.WouldBlock("the wait was cancelled")
+        if self._is_slow(wire):
+            self._slow.add(scope)
+        try:
+            with scope:
+                running = call.run()
+                result = await (running if wire.name in _DATA_CALLS else self._throttle.run(running))
+                outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))
+        except errors.AspenError as error:
+            # An open file may keep the error, whose frames would keep the bytes of the call.
+            outcome, error.__context__ = error.with_traceback(None), None
+        except Exception:
+            log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
+            outcome = errors.Lost("the member has failed at this call; its log has the cause")
+        if unused := call.end():
+            self._tasks.start_soon(self.session.close, unused)
+        del self._running[wire.number]
+        self._slow.discard(scope)
+        self.call_count += 1
+        self.has_detached |= wire.name == "detach"
+        if self.is_leaving:
+            self._changed.set()
+        if not self.cause and not (self.is_leaving and scope.cancelled_caught):
+            self._answer(wire.number, call, outcome)
+            self._check_memory()
+
+    def _is_slow(self, wire: WireCall) -> bool:
+        if wire.name in ("flush", "fsync"):
+            opened = self.session.handles.get(wire.arguments[0])
+            return opened is not None and opened.target.is_sync_repeatable
+        if wire.name in ("allocate", "copy"):
+            opened = self.session.handles.get(wire.arguments[2 if wire.name == "copy" else 0])
+            return opened is not None and bool(opened.flags & os.O_DSYNC)
+        return wire.name in protocol.SLOW and not (wire.name == "open" and wire.arguments[2] & os.O_TRUNC)
+
+    def _answer(self, number: int, call: ClientCall, outcome: Any) -> None:
+        weight = self._weights.pop(number)
+        self._weight -= weight or 0
+        self._lock_waits -= weight is None
+        self.cache.answered()
+        if isinstance(outcome, errors.AspenError):
+            self.push_now(frames.encode(PeerFrameType.FAILURE, (number, _failure(outcome))))
+            return
+        self.push_now(*outcome)
+        for known, changes, _ in call.entries:  # the client has got their notices too early
+            if known.number not in self.cache.known:
+                self.notify((Notice.UNBOUND, known.number))
+            elif known.changes != changes:
+                self.cache.changed(known, True)
+
+    # --- ending ---
+
+    def _stop_calls(self) -> None:
+        """Begins no more calls, and ends the waits for locks and for an object store."""
+        self.is_leaving = True
+        for call in self._queue:
+            self._running.pop(call.number, None)  # it was cancelled before it began
+        self._queue.clear()
+        for number, scope in self._running.items():
+            if self._weights[number] is None:
+                scope.cancel()
+        for scope in self._slow:
+            scope.deadline = min(scope.deadline, trio.current_time() + _LAST_SLOW_CALLS_S)
+        self._changed.set()
+
+    async def leave(self, cause: str, *, returns: bool, syncs: bool) -> None:
+        """Ends the connection in order: answers the calls that have begun, and with `syncs` commits the
+        client's changes. `returns` is as in `Goodbye`.
+        """
+        if self.is_leaving:
+            return
+        self._stop_calls()
+        synced: list[int] = []
+        with trio.move_on_after(_LAST_CALLS_S):
+            while self._running:  # noqa: ASYNC110 – `_changed` belongs to the dispatcher
+                await trio.sleep(0.002)
+            for handle, opened in list(self.session.handles.items()) if syncs else ():
+                with suppress(errors.AspenError):
+                    if opened.fh and opened.is_changed:
+                        await _commit(opened.target, uploads=not returns)
+                        synced.append(handle)
+        await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
+
+    async def _say(self, goodbye: Goodbye) -> None:
+        self.push(frames.encode(PeerFrameType.GOODBYE, goodbye))
+        self.cause = self.cause or goodbye.cause
+        with trio.move_on_after(_LAST_WORD_S):  # a reset could take the frame from the client
+            await self.over.wait()
+        self.end(goodbye.cause)
+
+
+async def _commit(file: OpenFile, *, uploads: bool) -> None:
+    """Commits the changes through a file. Raises the error of a lost one, and keeps it for fsync(2)."""
+    if not isinstance(file, OpenInode):
+        await file.sync(False)
+        return
+    await (file.commit() if uploads else file.gate.sync())
+    if error := file.gate.find_error(file.ino, file.errors_seen):
+        raise error
+
+
+def _failure(error: errors.AspenError) -> dict[str, Any]:
+    """Returns an error for the client. Its text may name things outside the export, so it stays here."""
+    if isinstance(error, ChangedSteps):
+        return {"name": "Stale", "message": "", "steps": error.indexes}
+    if isinstance(error, errors.StorageError | errors.Diverged) and not isinstance(error, errors.Lost):
+        log.error("clients: a call has failed: %s", error)
+    kind = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
+    return {"name": kind.__name__, "message": f"the member reports {kind.__name__}"}

@@ -1,0 +1,198 @@
+"""The member's record of the inodes that one connection's client may have cached, and their tickets.
+
+A *ticket* proves that a member has found an inode below an exported path: it is the path's id, a MAC, and
+the inode's description (`scopes.py`). Any member can verify it. Within a connection the inode's number is
+enough, because this record has only inodes that the client was given.
+"""
+
+import hmac
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS, ExportPath
+from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, TREE_SHIFT, Notice, Reference
+from aspenfs.features.client_mounts.service.scopes import Scope
+from aspenfs.features.client_mounts.service.session import HANDLES_MAX, Session
+from aspenfs.limits import MIB
+from aspenfs.vfs.tree import Invalidation, Tree
+
+INODES_MAX: Final = 2 * HANDLES_MAX  # of one connection; the client is told to drop the oldest one
+REMOVED_BYTES_MAX: Final = 32 * MIB  # of the removed keys among them
+_MAC_BYTES: Final = 16
+
+
+@dataclass(slots=True)
+class Known:
+    """An inode that the client was given. `changes` counts its invalidations. `has_left` marks a key that was
+    moved out of `path`, which its inode no longer shows once it is removed there.
+    """
+
+    scope: Scope
+    ino: int
+    number: int
+    path: ExportPath
+    ticket: bytes
+    changes: int = 0
+    has_left: bool = False
+
+    def is_inside(self) -> bool:
+        return not self.has_left and self.scope.contains(self.path, self.ino)
+
+
+class ClientCache:
+    """The `Front` of one connection. `notify` sends a notice."""
+
+    def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
+        self._session, self._notify, self._filesystem = session, notify, session.member.filesystem
+        self.known: dict[int, Known] = {}  # by number, the oldest first
+        self._bases = {session.scopes[tree].tree: tree << TREE_SHIFT for tree in (FILES, KV, SNAPSHOTS)}
+        # The inodes that were invalidated since the last answer, each with whether its data was. Only an
+        # answer fills the client's cache, so it needs no second notice before that.
+        self._invalidated: dict[int, bool] = {}
+        self._removed: dict[int, int] = {}  # the sizes of removed keys by number, the oldest first
+        self._removed_bytes = 0
+        for opened in session.handles.values():
+            if opened.path.tree == KV:
+                self.weigh(self.keep(opened.path, opened.ino).number)
+
+    # --- tickets ---
+
+    def _ticket(self, path: ExportPath, description: bytes) -> bytes:
+        if not description:
+            return b""
+        key = self._session.grant.stored.key
+        return (
+            path.id + hmac.digest(key, path.path + b"\0" + description, "sha256")[:_MAC_BYTES] + description
+        )
+
+    def keep(self, path: ExportPath, ino: int) -> Known:
+        """Records an inode that was found below `path`, for an answer. From now on it gets notices."""
+        scope, number = self._session.scopes[path.tree], path.tree << TREE_SHIFT | ino
+        known = self.known.pop(number, None)
+        if known is None or known.path != path:
+            has_left = path.tree == KV and not scope.contains(path, ino)  # it is open
+            ticket = b"" if has_left else self._ticket(path, scope.describe(ino))
+            known = Known(scope, ino, number, path, ticket, has_left=has_left)
+            if path.tree != SECRETS:
+                self._filesystem.fronts.hold(self, scope.tree, ino)
+        self.known[number] = known
+        while len(self.known) > INODES_MAX:
+            oldest = next(iter(self.known))
+            if oldest in self._session.open_counts:
+                self.known[oldest] = self.known.pop(oldest)
+            else:
+                self._unbind(oldest)
+        return known
+
+    async def find(self, reference: Reference) -> Known:
+        """Returns the inode of a call. Raises Stale unless it was given to a client of this export."""
+        number, ticket = reference
+        if number in self.known:
+            return self.known[number]
+        path = self._session.paths.get(ticket[:PATH_ID_BYTES])
+        description = ticket[PATH_ID_BYTES + _MAC_BYTES :]
+        is_root = len(ticket) == PATH_ID_BYTES
+        if path is None or not (is_root or hmac.compare_digest(ticket, self._ticket(path, description))):
+            raise errors.Stale("this ticket is not one of this export")
+        await self._session.member.coherence.barrier()  # another member may have given it a moment ago
+        scope = self._session.scopes[path.tree]
+        known = self.keep(path, await scope.root(path) if is_root else scope.resolve(description))
+        self._notify((Notice.BOUND, known.number, ticket))
+        return known
+
+    def forget(self, numbers: Iterable[int]) -> None:
+        """Drops inodes at the client's wish. It is told, since an answer on its way may give it one again."""
+        for number in numbers:
+            if number in self.known and number not in self._session.open_counts:
+                self._unbind(number)
+
+    def _unbind(self, number: int) -> None:
+        self._drop(number)
+        self._notify((Notice.UNBOUND, number))
+
+    def _drop(self, number: int) -> None:
+        known = self.known.pop(number)
+        self._invalidated.pop(number, None)
+        self._removed_bytes -= self._removed.pop(number, 0)
+        if known.path.tree != SECRETS:
+            self._filesystem.fronts.release(self, known.scope.tree, known.ino)
+        self.drop_if_unused(known.path, known.ino)
+
+    def drop_if_unused(self, path: ExportPath, ino: int) -> None:
+        """Lets the tree forget an inode that a lookup has made, unless something uses it."""
+        tree, inodes = self._session.scopes[path.tree].tree, self._filesystem.inodes
+        if path.tree != SECRETS:
+            inodes.drop_if_unused(inodes.inode_of(tree, ino))
+        elif path.tree << TREE_SHIFT | ino not in self.known:
+            tree.forgotten(ino)
+
+    def close(self) -> None:
+        for number in list(self.known):
+            self._drop(number)
+
+    # --- removed keys, whose content is in memory ---
+
+    def weigh(self, number: int) -> None:
+        """Records the size of a known inode of kv/ if it is removed. Call it after each change."""
+        size = self._session.member.kv.removed_bytes(self.known[number].ino) if number in self.known else 0
+        if size or number in self._removed:
+            self._removed_bytes += size - self._removed.get(number, 0)
+            self._removed[number] = size
+
+    def trim_removed(self) -> bool:
+        """Drops the oldest removed keys beyond their bound. Returns False if the open ones exceed it."""
+        if self._removed_bytes > REMOVED_BYTES_MAX:
+            for number in list(self._removed):
+                if number not in self._session.open_counts and self._removed_bytes > REMOVED_BYTES_MAX // 2:
+                    self._unbind(number)
+        return self._removed_bytes <= REMOVED_BYTES_MAX
+
+    # --- notices ---
+
+    def answered(self) -> None:
+        """Records that the client has been sent an answer."""
+        self._invalidated.clear()
+
+    def changed(self, known: Known, data: bool) -> None:
+        known.changes += 1
+        told = self._invalidated.get(known.number)
+        if told is None or (data and not told):
+            self._invalidated[known.number] = data
+            self._notify((Notice.INODE, known.number, data))
+
+    def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
+        ino, data, parent, name, child = invalidation
+        base = self._bases[tree]
+        if ino is not None:
+            self.changed(self.known[base | ino], data)
+            if base == KV << TREE_SHIFT:
+                self.weigh(base | ino)
+        elif parent is not None:
+            directory = self.known[base | parent]
+            # A client caches no absent name. And it must not learn the names of a directory that has left.
+            if (child is None or base | child in self.known) and self._is_inside(directory, invalidation):
+                self._notify((Notice.NAME, directory.number, name))
+            self.changed(directory, True)
+
+    def _is_inside(self, directory: Known, change: Invalidation) -> bool:
+        files = self._session.member.files
+        if directory.scope is files:
+            return files.contains_at(change, directory.path, directory.ino)
+        return directory.is_inside()
+
+    def invalidate_all(self) -> None:
+        self._notify((Notice.EVERYTHING,))
+
+    def inode_changed(self, tree: Tree, ino: int) -> None:
+        known = self.known[self._bases[tree] | ino]
+        if known.path.tree != KV:  # only its inodes change their description
+            return
+        self.weigh(known.number)
+        is_inside = known.scope.contains(known.path, ino)
+        ticket = self._ticket(known.path, known.scope.describe(ino) if is_inside else b"")
+        known.has_left = not is_inside or (known.has_left and not ticket)
+        if ticket != known.ticket:
+            known.ticket = ticket
+            self._notify((Notice.TICKET, known.number, ticket))

@@ -1,0 +1,548 @@
+"""A client's link to the cluster: one connection at a time, to any member that admits it.
+
+Calls wait in a queue while there is no connection or too many are under way. When a connection ends, its
+unanswered calls go back to the front of the queue, except the changes that must not happen twice.
+"""
+
+import contextlib
+import logging
+import random
+import socket
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgpack
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import frames
+from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
+from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.cluster.peers.tls_stream import TlsStream
+from aspenfs.control.protocol import decode_error
+from aspenfs.features.client_mounts.core import protocol
+from aspenfs.features.client_mounts.core.credentials import fingerprint
+from aspenfs.features.client_mounts.core.export import Export
+from aspenfs.features.client_mounts.core.protocol import LOCK_WAIT, Attach, Attached, Goodbye, Notice
+from aspenfs.features.client_mounts.service import credentials_file, dial
+from aspenfs.features.client_mounts.service.login import ClientToken, log_out
+from aspenfs.features.client_mounts.tree.inodes import RemoteInode
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.host import installed
+from aspenfs.limits import PEER_FRAME_BYTES_MAX, PEER_PING_MS
+
+log = logging.getLogger(__name__)
+
+WAIT_S: Final = 30.0  # without a member, after which calls fail; longer than a restart or an election
+_RETURN_S: Final = 12.0  # that a client with open files waits for a member that keeps its session
+_AGAIN_S: Final = 1.0  # for a last attempt at the member that has the session, when another one admits
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 2.0  # between two rounds of attempts, half of it random
+_REFUSED_S: Final = 5.0  # between two attempts with a token that was refused
+_RESPONSIVE_S: Final = 2.5 * PEER_PING_MS / 1000
+_CANCEL_S: Final = 5.0  # for the member to confirm that a wait for a lock has ended
+_REPLACED_S: Final = 2.0  # for the calls under way with a token that was replaced
+_RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: unsent calls must not arrive after their repetition
+
+
+class Listener(Protocol):
+    """What the link passes the member's frames to. `RemoteExport` implements and describes it."""
+
+    def accept(self, call: RemoteCall, entries: Sequence[Any]) -> None: ...
+    def notice(self, kind: int, number: int = 0, value: Any = None, *later: Any) -> None: ...
+    def connected(self, export: Export, kept: Collection[int], queued: Collection[int]) -> None: ...
+    def synced(self, numbers: Collection[int]) -> None: ...
+    def drop_caches(self) -> None: ...
+
+
+class _Connection(PeerChannel):
+    def __init__(
+        self, stream: TlsStream, early: Sequence[bytes], take: Callable[[int, memoryview], None]
+    ) -> None:
+        super().__init__(stream)
+        self._early, self._take_frame = early, take
+        self.goodbye: Goodbye | None = None
+
+    async def _read(self) -> None:
+        guard = FrameGuard(0)
+
+        def take(received: Sequence[memoryview]) -> None:
+            for frame in received:
+                with guard:
+                    if not self.cause:
+                        self._take_frame(*frames.split(frame))
+
+        take([memoryview(frame) for frame in self._early])
+        await self.stream.serve(PEER_FRAME_BYTES_MAX, take)
+
+    def _on_ping_interval(self) -> None:
+        self.push_now(frames.encode(PeerFrameType.PING, (0,)))
+
+
+class _Admission(NamedTuple):
+    """A member's consent to a session with the id `id`."""
+
+    address: str
+    id: bytes
+    stream: TlsStream
+    attached: Attached
+    early: Sequence[bytes]
+
+
+class _Pending:
+    """A call that has no outcome yet."""
+
+    __slots__ = ("call", "over", "sent", "weight")
+
+    def __init__(self, call: RemoteCall) -> None:
+        self.call, self.over, self.weight = call, trio.Event(), 0
+        self.sent: trio.Event | None = None  # made by a caller who waits for that
+
+
+class MemberLink:
+    """Implements `tree.link.Link`. `facts` is a table that the daemon's successor inherits.
+
+    It also stands for the store in `Coherence`: the member runs all barriers.
+    """
+
+    alone, revision, leaderless = False, 0, False
+
+    def __init__(self, path: Path, facts: dict[str, Any]) -> None:
+        self._path, self._facts = path, facts
+        self.credentials = self._saved = credentials_file.read(path)
+        self.login, self._saved_ns = ClientToken(facts), self._modified_ns()
+        self._logging_in = trio.Lock()
+        self._authorities: Sequence[bytes] = ()
+        self._connection: _Connection | None = None
+        self._listener: Listener | None = None
+        self._queue: deque[_Pending] = deque()
+        self._sent: dict[int, _Pending] = {}  # by order, which is the call's number too
+        self._weight = self._lock_waits = 0
+        self._order = 1  # a successor's files count their inherited changes as the first call
+        self._pack = msgpack.Packer(default=_reference).pack
+        self.now_s: Callable[[], float] = trio.lowlevel.current_clock().current_time
+        self.attached: Attached | None = None  # of the last connection
+        self.address: str = facts.get("session", ("",))[0]  # likewise
+        self.since_s = self.now_s()  # when that began or ended
+        self.refusal: errors.AspenError | None = None  # of the token
+        self.failures: dict[str, str] = {}  # of the attempts since the last connection, by address
+        self.call_count = self.connection_count = 0
+        self._is_shut = False
+        self._arrived: _Connection  # by `connect`
+
+    async def barrier(self) -> int:
+        return 0
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and not self._connection.cause
+
+    @property
+    def has_values(self) -> bool:
+        return self.attached is None or self.attached.has_values
+
+    @property
+    def is_responsive(self) -> bool:
+        connection = self._connection
+        return (
+            connection is not None
+            and not connection.cause
+            and self.now_s() - connection.heard_at < _RESPONSIVE_S
+        )
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any call is under way, except waits for locks."""
+        return len(self._sent) > self._lock_waits or any(one.call.name != LOCK_WAIT for one in self._queue)
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether a call is under way that a successor would not repeat."""
+        names = {one.call.name for one in (*self._sent.values(), *self._queue)}
+        return not names <= {LOCK_WAIT, *protocol.SLOW}
+
+    # --- calls ---
+
+    def start(self, call: RemoteCall, *, is_first: bool = False) -> trio.Event:
+        call.order = self._order = self._order + 1
+        pending = _Pending(call)
+        if (error := self._why_not(call)) is not None:
+            self._finish(pending, error)
+        elif is_first:
+            self._queue.appendleft(pending)
+        else:
+            self._queue.append(pending)
+            self._send()
+        return pending.over
+
+    def _why_not(self, call: RemoteCall) -> errors.AspenError | None:
+        if self._connection is not None:
+            return None
+        if self.refusal is not None:
+            return errors.AccessDenied(str(self.refusal))
+        if self.now_s() - self.since_s > WAIT_S and call.name != LOCK_WAIT:
+            return errors.NoQuorum("no member answers; `aspen status` has the causes")
+        return None
+
+    async def run_call(self, call: RemoteCall) -> RemoteCall:
+        over = self.start(call)
+        try:
+            with trio.CancelScope(shield=call.name == "lock"):
+                await over.wait()
+        except trio.Cancelled:
+            if call.name != LOCK_WAIT or not await self._cancel(call, over):
+                raise
+        if call.error is not None:
+            raise call.error
+        return call
+
+    async def _cancel(self, call: RemoteCall, over: trio.Event) -> bool:
+        """Withdraws a request for a lock. Returns whether the member has granted it meanwhile: the call then
+        succeeds, as it would if the signal had come a moment later.
+        """
+        call.is_repeatable = False
+        for pending in [pending for pending in self._queue if pending.call is call]:
+            self._queue.remove(pending)
+        if call.order in self._sent and self._connection is not None:
+            self._connection.push_now(frames.encode(PeerFrameType.CANCEL, (call.order,)))
+            with trio.move_on_after(_CANCEL_S, shield=True):
+                await over.wait()
+        return over.is_set() and call.error is None
+
+    async def wait_sent(self, call: RemoteCall) -> None:
+        if self._queue and (pending := self._queue[-1]).call is call:
+            pending.sent = trio.Event()
+            await pending.sent.wait()
+
+    def _send(self) -> None:
+        connection = self._connection
+        while self._queue and connection is not None and not connection.cause:
+            call = self._queue[0].call
+            if call.name == LOCK_WAIT:
+                if self._lock_waits >= protocol.LOCK_WAITS_MAX:
+                    self._finish(self._queue.popleft(), errors.NoLocks("too many processes wait for locks"))
+                    continue
+            elif (
+                len(self._sent) - self._lock_waits >= protocol.CALLS_MAX
+                or self._weight >= protocol.CALL_BYTES_MAX
+            ):
+                return
+            pending = self._sent[call.order] = self._queue.popleft()
+            path = [
+                (above if isinstance(above, int) else above.number, name, below.number)
+                for above, name, below in call.path
+            ]
+            payload = self._pack((call.order, call.name, call.arguments, path))
+            if call.name == LOCK_WAIT:
+                self._lock_waits += 1
+            else:
+                pending.weight = protocol.weight(call.name, call.arguments, len(payload))
+                self._weight += pending.weight
+            connection.push_now(
+                b"%b%c" % ((len(payload) + 1).to_bytes(4, "big"), PeerFrameType.REQUEST), payload
+            )
+            self.call_count += 1
+            if pending.sent is not None:
+                pending.sent.set()
+
+    def _finish(self, pending: _Pending, error: errors.AspenError | None) -> None:
+        call = pending.call
+        call.error = error
+        try:
+            if call.done is not None:
+                call.done(call)
+        finally:
+            pending.over.set()
+            if pending.sent is not None:
+                pending.sent.set()
+
+    def _fail_queued(self) -> None:
+        waiting, self._queue = self._queue, deque()
+        for pending in waiting:
+            if (error := self._why_not(pending.call)) is None:
+                self._queue.append(pending)
+            else:
+                self._finish(pending, error)
+
+    # --- frames ---
+
+    def _take(self, kind: int, payload: memoryview) -> None:
+        connection, listener = self._connection, self._listener
+        assert connection is not None
+        assert listener is not None
+        if kind in (PeerFrameType.ANSWER, PeerFrameType.FAILURE):
+            number, body = msgpack.unpackb(payload, use_list=False)
+            pending, error = self._sent[number], None
+            if kind == PeerFrameType.ANSWER:
+                pending.call.result = body[0]
+                listener.accept(pending.call, body[1])
+            else:
+                error, pending.call.changed_steps = decode_error(body), body.get("steps", ())
+            del self._sent[number]
+            self._weight -= pending.weight
+            self._lock_waits -= pending.call.name == LOCK_WAIT
+            self._finish(pending, error)
+            self._send()
+        elif kind == PeerFrameType.NOTICE:
+            notice = frames.unpack(payload)
+            if notice[0] == Notice.CONTACT:
+                self._learn(*notice[1:3])
+            elif notice[0] == Notice.EXPIRY:
+                self.login.renewed(notice[1])
+            else:
+                listener.notice(*notice)
+        elif kind == PeerFrameType.GOODBYE:
+            connection.goodbye = Goodbye(*frames.unpack(payload)[: len(Goodbye._fields)])
+            connection.end(connection.goodbye.cause)
+        elif kind == PeerFrameType.REFUSED:
+            refusal = frames.decode_refusal(payload)
+            self.refusal = refusal if isinstance(refusal, errors.AccessDenied) else None
+            connection.refused(refusal)
+
+    def _learn(self, addresses: tuple[str, ...], authorities: tuple[bytes, ...]) -> None:
+        """Adopts a member's word on the members and the CAs. An address that works stays, since it may be
+        one that only this host uses.
+        """
+        known, self._authorities = self.credentials, authorities
+        learned = known._replace(fingerprints=tuple(map(fingerprint, authorities)))
+        if not known.is_pinned:
+            learned = learned._replace(addresses=tuple(sorted({*addresses, self.address})))
+        if learned != known:
+            self.credentials = learned
+            credentials_file.update(self._path, learned)
+
+    # --- connections ---
+
+    async def connect(self, first: str = "", *, only: bool = False) -> bool:
+        """Tries each address once, `first` before the others or `only` that. Returns whether it has a
+        connection, for `run` to serve.
+        """
+        known = self.credentials
+        others = (
+            list(known.addresses) if known.is_pinned else random.sample(known.addresses, len(known.addresses))
+        )
+        others.sort(key=lambda address: address == self.address)  # the last one has just failed
+        for address in dict.fromkeys([first] if only else filter(None, [first, *others])):
+            try:
+                found = await self._attach(address)
+            except errors.AspenError as error:
+                self.failures[address] = str(error).removeprefix(f"{address}: ")
+                if isinstance(error, errors.AccessDenied):
+                    self.refusal = error
+                    return False
+                continue
+            if first and address != first and self.now_s() - self.since_s < protocol.SESSION_S:
+                # This host's own network may have been down, and have come back after the first attempt.
+                with trio.move_on_after(_AGAIN_S), contextlib.suppress(errors.AspenError):
+                    other, found = found, await self._attach(first)
+                    other.stream.close()
+            self._facts["session"] = found.address, found.id
+            self.address, self.attached = found.address, found.attached
+            self._arrived = _Connection(found.stream, found.early, self._take)
+            return True
+        return False
+
+    async def _attach(self, address: str) -> _Admission:
+        """Asks a member for a session. Only the last session can be resumed: an earlier one lacks the writes
+        and locks of the time between. Nor can that one after calls, such as an unlock, were given up.
+        """
+        known, (last, id_) = self.credentials, self._facts.get("session", ("", b""))
+        if address != last or self.now_s() - self.since_s > WAIT_S:
+            id_ = random.SystemRandom().randbytes(protocol.ID_BYTES)
+        self._authorities = self._authorities or await dial.fetch_authorities(address, known.fingerprints)
+        greeting = Attach(id_, known.token, known.export, socket.gethostname(), installed.release())
+        if known.login is None:
+            return _Admission(address, id_, *await dial.attach(address, self._authorities, greeting))
+        async with self._logging_in:
+            is_new = False
+            while True:
+                if not self.login.token:
+                    is_new = True
+                    await self._log_in(address, id_)
+                login = self.credentials.login or known.login
+                greeting = greeting._replace(token=self.login.token, method=login.method)
+                try:
+                    found = await dial.attach(address, self._authorities, greeting, login.certificate)
+                except errors.InvalidArgument as error:
+                    raise self.login.failed(str(error)) from None
+                except errors.AccessDenied as error:
+                    await self.log_out(address)
+                    if is_new:
+                        raise self.login.failed(str(error)) from None
+                else:
+                    self.login.accepted()
+                    return _Admission(address, id_, *found)
+
+    # --- logins ---
+
+    async def _log_in(self, address: str, id_: bytes) -> bool:
+        self._read_credentials()
+        known = self.credentials
+        assert known.login is not None
+        self._authorities = self._authorities or await dial.fetch_authorities(address, known.fingerprints)
+        return await self.login.log_in(known.login, address, self._authorities, id_, known.export)
+
+    async def _replace_tokens(self) -> None:
+        """Logs in before the token ends. The connection goes on, unless the new token has another holder."""
+        while True:
+            await trio.sleep(0.5)
+            async with self._logging_in:
+                connection, former = self._connection, self.login.token
+                if connection is None or not self.login.is_due:
+                    continue
+                try:
+                    is_in_use = await self._log_in(*self._facts["session"])
+                except errors.AspenError as error:
+                    if not isinstance(error, errors.AccessDenied):
+                        self.login.failed(str(error))
+                    continue
+                self.login.accepted()
+            try:
+                await trio.sleep(_REPLACED_S)
+            finally:
+                await log_out(former, [self.address], self.credentials.fingerprints)
+            if not is_in_use:  # the member notices the revocation, and ends the connection in order
+                await connection.over.wait()
+
+    async def log_out(self, address: str = "") -> None:
+        """Revokes the token if a login has made it, at `address` or at any member."""
+        token, others = self.login.token, dict.fromkeys([self.address, *self.credentials.addresses])
+        self.login.drop()
+        addresses = [address] if address else list(filter(None, others))
+        await log_out(token, addresses, self.credentials.fingerprints)
+
+    # --- running ---
+
+    async def run(self, listener: Listener, has_files: Callable[[], bool]) -> None:
+        """Keeps a connection until cancelled. It begins with that of `connect`, if there is one. `has_files`
+        returns whether files are open.
+        """
+        self._listener = listener
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._expire_calls)
+            if self.credentials.login is not None:
+                nursery.start_soon(self._replace_tokens)
+            if self.attached is None:
+                await self._reconnect(None, has_files)
+            while True:
+                goodbye = await self._serve(self._arrived, listener)
+                await self._reconnect(goodbye, has_files)
+
+    async def _expire_calls(self) -> None:
+        while True:
+            await trio.sleep(1)
+            if self._connection is None:
+                self._fail_queued()
+
+    async def _serve(self, connection: _Connection, listener: Listener) -> Goodbye | None:
+        attached = self.attached
+        assert attached is not None
+        self.refusal, self.failures, self.since_s = None, {}, self.now_s()
+        self.connection_count, self._is_shut = self.connection_count + 1, False
+        log.info("connected member=%s address=%s", attached.member, self.address)
+        self._learn(attached.addresses, attached.authorities)
+        with contextlib.suppress(OSError):
+            connection.stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        at = {"open": 1, "create": 2, "release": 0}  # where their handle is among the arguments
+        queued = {one.call.arguments[at[one.call.name]] for one in self._queue if one.call.name in at}
+        waiting, self._queue = self._queue, deque()
+        listener.connected(Export.from_fields(attached.export), set(attached.handles), queued)
+        for pending in waiting:
+            try:
+                if pending.call.check is not None:
+                    pending.call.check()
+                self._queue.append(pending)
+            except errors.AspenError as error:
+                self._finish(pending, error)
+        self._connection = connection
+        self._send()
+        await connection.run()
+        self._connection, self.since_s = None, self.now_s()
+        log.info("disconnected member=%s: %s", attached.member, connection.cause)
+        self.failures[self.address] = connection.cause
+        self._take_back(connection.goodbye, listener)
+        return connection.goodbye
+
+    def _take_back(self, goodbye: Goodbye | None, listener: Listener) -> None:
+        """Queues the unanswered calls of an ended connection again, or fails them."""
+        if goodbye is not None and goodbye.synced is not None:
+            listener.synced(set(goodbye.synced))
+        sent, self._sent, self._weight, self._lock_waits = self._sent, {}, 0, 0
+        again = []
+        for order, pending in sent.items():
+            if pending.call.is_repeatable or (
+                goodbye is not None and order not in goodbye.begun and pending.call.name != LOCK_WAIT
+            ):
+                again.append(pending)
+            else:
+                self._finish(
+                    pending,
+                    errors.OutcomeUnknown(
+                        f"the member was lost during {pending.call.name}, which may have happened"
+                    ),
+                )
+        self._queue = deque(one for one in (*again, *self._queue) if one.call.name != "reopen")
+
+    async def _reconnect(self, goodbye: Goodbye | None, has_files: Callable[[], bool]) -> None:
+        """Tries until a member admits this client. Its session at the last member is worth waiting for."""
+        assert self._listener is not None
+        returns = goodbye is not None and goodbye.returns
+        pause_s = _PAUSE_S_MIN
+        while True:
+            if self.refusal is not None:
+                await self._wait_refused(self._listener)
+            is_first = has_files() and (returns or goodbye is None)
+            waits = is_first and returns and self.now_s() - self.since_s < _RETURN_S
+            if await self.connect(self.address if is_first else "", only=waits):
+                return
+            await trio.sleep(random.uniform(pause_s / 2, pause_s))
+            if self.now_s() - self.since_s > _RETURN_S:  # as after a rotation of the CA that it has missed
+                self._read_credentials()
+            pause_s = min(1.5 * pause_s, _PAUSE_S_MAX / 8 if waits else _PAUSE_S_MAX)
+
+    async def _wait_refused(self, listener: Listener) -> None:
+        """Shuts the mount for its programs, and waits a while for other credentials in the file."""
+        if not self._is_shut:
+            self._is_shut = True
+            log.warning("refused: %s", self.refusal)
+            listener.drop_caches()
+        self._fail_queued()
+        if self.credentials.login is None:
+            await trio.sleep(_REFUSED_S)
+            self._read_credentials()
+        while time.time() < self.login.retries_at_s:
+            await trio.sleep(1)
+            self._read_credentials()
+
+    def _read_credentials(self) -> None:
+        """Adopts the credentials of a new line for the same export, if the file has them. Saving the file
+        again ends the pause after a failed login.
+        """
+        if (modified_ns := self._modified_ns()) != self._saved_ns:
+            self._saved_ns = modified_ns
+            self.login.reset()
+        with contextlib.suppress(errors.InvalidArgument):
+            found, known = credentials_file.read(self._path), self.credentials
+            if found[:2] != known[:2] or (found.login is None) != (known.login is None):
+                return
+            if found.token != known.token or (found.login and found != self._saved):
+                self.credentials, self._saved, self._authorities = found, found, ()
+
+    def _modified_ns(self) -> int:
+        try:
+            return self._path.stat().st_mtime_ns
+        except OSError:
+            return 0
+
+    async def detach(self) -> None:
+        """Ends the session at the member, after the calls that are under way."""
+        if self.is_connected:
+            with contextlib.suppress(errors.AspenError):
+                await self.run_call(RemoteCall("detach", (), is_repeatable=False))
+
+
+def _reference(inode: RemoteInode) -> tuple[int, bytes]:
+    return inode.number, inode.ticket

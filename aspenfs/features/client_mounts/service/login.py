@@ -1,0 +1,108 @@
+"""The token of a client that logs in: gets it, says when the next login is due, and revokes it.
+
+The member renews the token. `link.py` chooses the member, and calls these methods.
+"""
+
+import logging
+import random
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.credentials import ClientLogin
+from aspenfs.features.client_mounts.core.protocol import LoginRequest
+from aspenfs.features.client_mounts.service import dial
+from aspenfs.host.proof import COMMAND_S, ProofSource
+
+log = logging.getLogger(__name__)
+
+_DUE_BELOW: Final = 1 / 3  # of a token's first TTL
+_PAUSE_S_MIN, _PAUSE_S_MAX = 2.0, 120.0  # after a failed login; it doubles, and half of it is random
+_PROOF_S: Final = 10.0  # for which a proof that no member has answered is used again
+_LOGOUT_S: Final = 3.0
+
+
+class ClientToken:
+    """`facts` is a table that the daemon's successor inherits. So the token is never on a disk."""
+
+    def __init__(self, facts: dict[str, Any]) -> None:
+        self._facts = facts
+        self.failure = ""  # of the last login
+        self.retries_at_s, self._pause_s = 0.0, _PAUSE_S_MIN
+        self._proof, self._proof_ends_at_s = "", 0.0
+
+    @property
+    def token(self) -> str:
+        return str(self._facts.get("token", ("",))[0])
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the token ends soon, and no pause holds the next login back."""
+        _, ttl_s, ends_at_s = self._facts.get("token", ("", 0, 0.0))
+        return bool(ttl_s) and time.time() > max(ends_at_s - _DUE_BELOW * ttl_s, self.retries_at_s)
+
+    def renewed(self, left_s: int) -> None:
+        if self.token:
+            self._facts["token"] = *self._facts["token"][:2], time.time() + left_s
+
+    def drop(self) -> None:
+        self._facts.pop("token", None)
+
+    def reset(self) -> None:
+        """Ends the pause, so that the next login is tried at once."""
+        self.retries_at_s, self._pause_s, self._proof_ends_at_s = 0.0, _PAUSE_S_MIN, 0.0
+
+    def accepted(self) -> None:
+        """Notes that a session has the token."""
+        self.failure = ""
+        self.reset()
+
+    def failed(self, cause: str) -> errors.AccessDenied:
+        """Begins a pause, and returns the error to raise."""
+        if cause != self.failure:
+            log.info("the login has failed: %s", cause)
+        self.failure, self._proof_ends_at_s = cause, 0.0
+        self.retries_at_s = time.time() + random.uniform(self._pause_s / 2, self._pause_s)
+        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+        return errors.AccessDenied(cause)
+
+    async def log_in(
+        self, login: ClientLogin, address: str, authorities: Sequence[bytes], id_: bytes, export: str
+    ) -> bool:
+        """Gets a new token. Returns whether the connected session `id_` has taken it over.
+
+        Raises AccessDenied if the login fails or must pause, and another error if the member cannot tell.
+        """
+        if time.time() < self.retries_at_s:
+            raise errors.AccessDenied(self.failure)
+        try:
+            if trio.current_time() > self._proof_ends_at_s:
+                self._proof = await _read(ProofSource(*login.source)) if login.source else ""
+                self._proof_ends_at_s = trio.current_time() + _PROOF_S
+            request = LoginRequest(id_, export, login.method, login.path, login.role, self._proof)
+            answer = await dial.log_in(address, authorities, request, login.certificate)
+        except (errors.AccessDenied, errors.InvalidArgument, errors.Overloaded, errors.Unavailable) as error:
+            raise self.failed(str(error)) from None
+        self._proof, self._proof_ends_at_s = "", 0.0
+        self._facts["token"] = answer.token, answer.ttl_s, time.time() + answer.ttl_s
+        log.info("logged in method=%s ttl_s=%d", login.method, answer.ttl_s)
+        return answer.is_in_use
+
+
+async def log_out(token: str, addresses: Sequence[str], fingerprints: Sequence[bytes]) -> None:
+    """Revokes a token at the first member that answers. If none does in time, it ends with its TTL."""
+    with trio.move_on_after(_LOGOUT_S, shield=True):
+        for address in addresses if token else ():
+            with suppress(errors.AspenError):
+                await dial.log_out(address, fingerprints, token)
+                return
+
+
+async def _read(source: ProofSource) -> str:
+    with trio.move_on_after(COMMAND_S + 1):
+        return (await trio.to_thread.run_sync(source.read, abandon_on_cancel=True)).strip()
+    raise errors.InvalidArgument(f"{source} was not read in time")

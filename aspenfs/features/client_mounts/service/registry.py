@@ -1,0 +1,355 @@
+"""The exports and the tokens of their clients. They are sealed rows beside the policies:
+
+    export/NAME    msgpack [the export, the key of its tickets]
+    client/NAME    msgpack [name of the export, accessor of the token]
+
+A token is admitted to an export if its policies allow `read` on `exports/NAME`. Each export has a policy
+`export-NAME` that allows that, and the export's secrets. So a token from any auth method can get it. The
+policy's first line has a checksum of the rest: one that somebody wrote or edited is never replaced or
+deleted.
+"""
+
+import hashlib
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
+from aspenfs.features.client_mounts.core.protocol import LoginRequest
+from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
+from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
+from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.features.secrets.core.unsealed import SYSTEM, UnsealedCore
+from aspenfs.lru import Lru
+
+_EXPORTS, _CLIENTS = "export/", "client/"
+_KEY_BYTES: Final = 32
+_EXPORTS_KEPT: Final = 1_000
+_RENEWED_BELOW: Final = 0.9  # of its TTL; so a token ends about a TTL after its last use
+_READS: Final = ("read", "list")
+_WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
+_UPDATE: Final = SecretsOperation.UPDATE
+
+
+class StoredExport(NamedTuple):
+    export: Export
+    key: bytes
+    revision: int
+
+
+class Grant(NamedTuple):
+    """What a token is admitted to, and under which name."""
+
+    stored: StoredExport
+    client: str
+    identity: CallerIdentity
+
+    @property
+    def holder(self) -> str:
+        """What stays the same when a client logs in again: the token's entity, if it has one."""
+        identity = self.identity
+        if identity.person.is_linked:  # its name may change
+            return f"id {identity.person.id}"
+        is_named = identity.entity not in ("", "root")  # which every token inherits that root makes
+        return f"name {identity.entity}" if is_named else f"token {identity.shown}"
+
+    def with_certificates(self, chain: Sequence[bytes]) -> "Grant":
+        return self._replace(identity=replace(self.identity, certificates=chain)) if chain else self
+
+
+class Registry:
+    """Reads and changes exports. Each method raises Sealed unless this node's secrets are open. `by` is the
+    administrator, under whom the changes of policies and tokens are audited.
+    """
+
+    def __init__(self, secrets: AccessCore) -> None:
+        self._secrets = secrets
+        self._exports: Lru[str, StoredExport] = Lru(_EXPORTS_KEPT)
+
+    @property
+    def is_open(self) -> bool:
+        return self._secrets.seal.is_open
+
+    async def _opened(self) -> UnsealedCore:
+        seal = self._secrets.seal
+        if seal.takeover is not None:
+            await seal.takeover.wait()
+        if seal.config is None:
+            raise errors.Sealed(
+                "clients need tokens, and this cluster has none yet: run `aspen secrets init`"
+            )
+        if not seal.is_open:
+            self._exports.clear()
+            raise errors.Sealed("the secrets are sealed on this member: run `aspen secrets unseal` there")
+        await seal.prepare()
+        return self._secrets.opened()
+
+    async def _storage(self) -> EngineStorage:
+        return (await self._opened()).storage_of(SYSTEM)
+
+    # --- exports ---
+
+    async def find(self, name: str) -> StoredExport | None:
+        storage = await self._storage()
+        row, known = storage.stat(_EXPORTS + name), self._exports.get(name)
+        if row is not None and known is not None and known.revision == row.revision:
+            return known
+        if (entry := await storage.get(_EXPORTS + name)) is None:
+            return None
+        fields, key, *_ = msgpack.unpackb(entry.value)
+        return self._exports.keep(name, StoredExport(Export.from_fields(fields), key, entry.revision))
+
+    async def require(self, name: str) -> StoredExport:
+        if (stored := await self.find(name)) is None:
+            raise errors.NotFound(f"there is no export {name}: `aspen export list` shows those that exist")
+        return stored
+
+    async def exports(self) -> list[Export]:
+        found = [await self.find(name) for name in (await self._storage()).names(_EXPORTS)]
+        return [stored.export for stored in found if stored is not None]
+
+    async def put(self, export: Export, former: StoredExport | None, by: CallerCredentials) -> None:
+        """Stores an export and its policy. Raises Conflict if it is no longer `former`, and AlreadyExists if
+        somebody else's policy is in the way.
+        """
+        await self.check_policy(export.name)
+        rules = [_rule(_admission_path(export.name), ("read",))]
+        for path in export.paths:
+            if path.tree == SECRETS:
+                rules += await self._secret_rules(path)
+        key = former.key if former is not None else self._secrets.entropy.random_bytes(_KEY_BYTES)
+        row, storage = _EXPORTS + export.name, await self._storage()
+        await storage.commit({row: msgpack.packb((export, key))}, {row: former.revision if former else 0})
+        text = _marked(export.name, "".join(rules))
+        await self._secrets.request(by, _UPDATE, _policy_path(export.name), {"policy": text})
+
+    async def check_policy(self, export: str) -> None:
+        """Raises AlreadyExists if the name of an export's policy is taken by one that somebody wrote."""
+        if await self._has_foreign_policy(export):
+            raise errors.AlreadyExists(
+                f"the policy export-{export} was written or edited by hand, and this would replace it: "
+                f"choose another name, or save its rules and run `aspen secrets policy rm export-{export}`"
+            )
+
+    async def _has_foreign_policy(self, export: str) -> bool:
+        text = await (await self._opened()).policies.text(f"export-{export}")
+        return text is not None and text != _marked(export, text.partition("\n")[2])
+
+    async def _secret_rules(self, path: ExportPath) -> list[str]:
+        text = b"/".join(path.names).decode(errors="replace")
+        found = await (await self._opened()).mounts.find(text)
+        if found is None or found[0].type != "kv":
+            raise errors.InvalidArgument(
+                f"{path} is not in a KV engine: export a path such as secrets/secret/app; clients reach the "
+                "other engines by Vault's API"
+            )
+        if set(text) & set('*+{}"\\\ufffd') or not text.isprintable():
+            raise errors.InvalidArgument(f"{path} has characters that a policy cannot name")
+        mount, below = found
+        places = [mount.path] if is_unversioned(mount) else [f"{mount.path}/data", f"{mount.path}/metadata"]
+        rules = []
+        for place in places:
+            # On metadata, `delete` would destroy all versions, and `update` would change their settings.
+            verbs = ("list",) if place.endswith("/metadata") else _WRITES if path.is_writable else _READS
+            top = f"{place}/{below}".rstrip("/")
+            rules += [_rule(top, verbs), _rule(f"{top}/*", verbs)]
+        return rules
+
+    async def delete(self, name: str, by: CallerCredentials) -> list[str]:
+        """Revokes the tokens of an export's clients and deletes it. Returns the names of those clients."""
+        await self.require(name)
+        clients = [client for client, (export, _) in (await self._clients()).items() if export == name]
+        for client in clients:
+            await self.revoke(client, by)
+        if not await self._has_foreign_policy(name):
+            await self._secrets.request(by, SecretsOperation.DELETE, _policy_path(name), {})
+        await (await self._storage()).commit({_EXPORTS + name: None})
+        return clients
+
+    # --- clients ---
+
+    async def _clients(self) -> dict[str, tuple[str, str]]:
+        storage = await self._storage()
+        names = storage.names(_CLIENTS)
+        rows = await storage.get_many([_CLIENTS + name for name in names])
+        return {name: _client_row(row.value) for name, row in zip(names, rows, strict=True) if row}
+
+    async def _token(self, accessor: str) -> JSON | None:
+        """Returns what `auth/token/lookup` shows of a token, or None if it has ended."""
+        with suppress(errors.InvalidArgument):
+            request = SecretsRequest(_UPDATE, "lookup-accessor", {"accessor": accessor})
+            return (await (await self._opened()).tokens.handle(request)).data
+        return None
+
+    async def clients(self) -> list[dict[str, Any]]:
+        """Returns the clients that were added. `expires` is None if the token has ended."""
+        found = []
+        for name, (export, accessor) in (await self._clients()).items():
+            expires = (await self._token(accessor) or {}).get("expire_time")
+            found.append({"name": name, "export": export, "accessor": accessor, "expires": expires})
+        return found
+
+    async def check_unused(self, client: str) -> int:
+        """Raises AlreadyExists if a client of this name has a valid token. Returns its row's revision."""
+        row = await (await self._storage()).get(_CLIENTS + client)
+        if row is not None and await self._token(_client_row(row.value)[1]):
+            raise errors.AlreadyExists(
+                f"the client {client} exists: choose another name, or run `aspen client revoke {client}`"
+            )
+        return 0 if row is None else row.revision
+
+    async def add(self, export: str, client: str, ttl_s: int, by: CallerCredentials) -> JSON:
+        """Makes the token of a new client, and returns Vault's `auth` object for it."""
+        await self.require(export)
+        row, revision = _CLIENTS + client, await self.check_unused(client)
+        wanted = {"policies": [f"export-{export}"], "no_default_policy": True, "period": ttl_s}
+        wanted |= {"display_name": f"client-{client}", "meta": {"client": client}}
+        auth = (await self._secrets.request(by, _UPDATE, "auth/token/create-orphan", wanted)).auth
+        assert auth is not None
+        value = msgpack.packb((export, auth["accessor"]))
+        await (await self._storage()).commit({row: value}, {row: revision})
+        return auth
+
+    async def revoke(self, client: str, by: CallerCredentials) -> None:
+        storage = await self._storage()
+        if (row := await storage.get(_CLIENTS + client)) is None:
+            raise errors.NotFound(
+                f"there is no client {client}: `aspen client list` shows those that exist; to end one that "
+                "logs in, disable its identity"
+            )
+        accessor = _client_row(row.value)[1]
+        await self._secrets.request(by, _UPDATE, "auth/token/revoke-accessor", {"accessor": accessor})
+        await storage.commit({_CLIENTS + client: None}, {_CLIENTS + client: row.revision})
+
+    # --- admission ---
+
+    async def admit(self, token: str, export: str, remote: str) -> Grant:
+        """Like `check`, for a new connection, which the audit trail records."""
+        client = ""
+        try:
+            grant = await self.check(token, export, remote)
+            client = grant.client
+            return grant
+        finally:
+            if self._secrets.seal.is_open:
+                with suppress(errors.AccessDenied):
+                    caller = CallerCredentials(token, remote=remote, client=client)
+                    await self._secrets.admit(caller, _admission_path(export))
+
+    async def check(self, token: str, export: str, remote: str) -> Grant:
+        """Returns what a token is admitted to now. Raises AccessDenied. Call it after a barrier."""
+        opened = await self._opened()
+        try:
+            identity = await opened.tokens.authenticate(token, remote, is_use=False)
+        except errors.AccessDenied as error:
+            raise errors.AccessDenied(str(error).removeprefix("permission denied: ")) from None
+        is_allowed = (await opened.policies.acl(identity)).allows(
+            SecretsOperation.READ, _admission_path(export)
+        )
+        if not is_allowed or (stored := await self.find(export)) is None:
+            raise errors.AccessDenied(f"the export {export} is deleted, or this token may not use it")
+        return Grant(stored, await self._name(identity), identity)
+
+    async def _name(self, identity: CallerIdentity) -> str:
+        """Returns the name of a token's client. Its metadata is free text, so the row must confirm it."""
+        name = identity.metadata.get("client", "")
+        row = await (await self._storage()).get(_CLIENTS + name) if name else None
+        if row is not None and _client_row(row.value)[1] == identity.token:
+            return name
+        return (identity.entity or identity.name).replace(" ", ":")
+
+    async def renew(self, identity: CallerIdentity) -> tuple[float, int]:
+        """Renews a token if that is due. Returns the seconds until it may be due again, and those that it has
+        left, or 0 if it cannot be renewed.
+        """
+        token = await self._token(identity.token) if identity.token else None
+        if token is None or not token["renewable"]:
+            return float("inf"), 0
+        ttl_s = float(token.get("period") or token["creation_ttl"])
+        if (left_s := token["ttl"]) < _RENEWED_BELOW * ttl_s:
+            with suppress(errors.InvalidArgument):  # it has reached its maximum
+                request = SecretsRequest(_UPDATE, "renew-self", {}, identity)
+                auth = (await (await self._opened()).tokens.handle(request)).auth
+                assert auth is not None
+                left_s = auth["lease_duration"]
+        return (1 - _RENEWED_BELOW) * ttl_s, left_s
+
+    # --- logins ---
+
+    async def log_in(self, request: LoginRequest, chain: tuple[bytes, ...], remote: str) -> tuple[Grant, int]:
+        """Logs a client in as Vault's API would, and returns what the token is admitted to and its TTL.
+        `chain` is proven. Raises the login's error, or AccessDenied. Call it after a barrier.
+        """
+        opened, mount = await self._opened(), f"auth/{request.path}"
+        found = await opened.mounts.find(mount)
+        if found is None or found[1] or found[0].type.replace("oidc", "jwt") != request.method:
+            raise errors.InvalidArgument(f"no auth method of the type {request.method} is enabled there")
+        caller = CallerCredentials(remote=remote, certificates=chain)
+        response = await self._secrets.request(
+            caller, _UPDATE, f"{mount}/login", request.fields(), barrier=False
+        )
+        if (auth := response.auth) is None:
+            raise errors.AccessDenied("; ".join(response.errors))
+        try:
+            grant = await self.check(auth["client_token"], request.export, remote)
+        except errors.AccessDenied:
+            await self._revoke_login(
+                CallerIdentity(name="", token=auth["accessor"], shown=auth["client_token"], remote=remote)
+            )
+            raise
+        return grant.with_certificates(chain), auth["lease_duration"]
+
+    async def log_out(self, token: str, remote: str) -> None:
+        """Revokes a token for its holder, whatever its policies are. One that is not valid is ignored."""
+        with suppress(errors.AccessDenied):
+            await self._revoke_login(
+                await (await self._opened()).tokens.authenticate(token, remote, is_use=False)
+            )
+
+    async def _revoke_login(self, identity: CallerIdentity) -> None:
+        with suppress(errors.AccessDenied, errors.InvalidArgument):  # it has ended, or is a batch token
+            await self._secrets.revoke_own(identity)
+
+    async def check_certificate(self, identity: CallerIdentity) -> None:
+        """Raises AccessDenied if a token is from a login by certificate that would not be renewed now, as
+        after the certificate's revocation.
+        """
+        opened = await self._opened()
+        token = await opened.tokens.own(identity)
+        found = await opened.mounts.find(token.path)
+        if found is None or found[0].type != "cert":
+            return
+        if token.kind == "batch":
+            raise errors.AccessDenied("a batch token cannot follow its certificate: set token_type=service")
+        try:
+            await opened.logins.terms(token, identity)
+        except errors.InvalidArgument:
+            raise errors.AccessDenied("the certificate is revoked, expired or no longer trusted") from None
+
+
+def _client_row(value: bytes) -> tuple[str, str]:
+    export, accessor, *_ = msgpack.unpackb(value)
+    return export, accessor
+
+
+def _admission_path(export: str) -> str:
+    return f"exports/{export}"
+
+
+def _policy_path(export: str) -> str:
+    return f"sys/policies/acl/export-{export}"
+
+
+def _marked(export: str, rules: str) -> str:
+    checksum = hashlib.sha256(rules.encode()).hexdigest()[:16]
+    return f"# Made by `aspen export create {export}`. Checksum: {checksum}\n{rules}"
+
+
+def _rule(path: str, capabilities: tuple[str, ...]) -> str:
+    return f'path "{path}" {{ capabilities = {json.dumps(capabilities)} }}\n'

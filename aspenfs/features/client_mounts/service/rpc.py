@@ -1,0 +1,232 @@
+"""The methods `export.*` and `client.*` of the control socket, and the requests that they send to the other
+members (docs/dev/design/clients.md).
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import addresses
+from aspenfs.control.command import Call, Command
+from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX, ClientCredentials, fingerprint
+from aspenfs.features.client_mounts.core.export import (
+    FILES,
+    SECRETS,
+    Export,
+    ExportPath,
+    check_name,
+    check_paths,
+)
+from aspenfs.features.client_mounts.service.server import ClientServer
+from aspenfs.features.secrets.core.router import CallerCredentials
+
+SESSIONS, EVICT, SEALED = "clients.sessions", "clients.evict", "clients.sealed"
+NOBODY: Final = 65534
+_ID_MAX: Final = 2**32 - 2
+_PEER_S: Final = 3.0
+_LINE_ADDRESSES_MAX: Final = 5  # a client learns the others
+
+
+def _by(call: Call) -> CallerCredentials:
+    return CallerCredentials(uid=call.uid, gid=call.gid, pid=call.pid)
+
+
+class ExportControl:
+    def __init__(self, server: ClientServer) -> None:
+        self._server, self._registry, self._resources = server, server.registry, server.resources
+        if (peers := self._resources.peers) is not None:
+            peers.handle(SESSIONS, self._sessions_here)
+            peers.handle(EVICT, self._evict_here)
+            peers.handle(SEALED, self._sealed_here)
+
+    def commands(self) -> Mapping[str, Command]:
+        return {
+            "export.create": Command(self._create),
+            "export.list": Command(self._list),
+            "export.line": Command(self._public_line),
+            "export.delete": Command(self._delete),
+            "client.add": Command(self._add),
+            "client.list": Command(self._clients),
+            "client.revoke": Command(self._revoke),
+            "client.evict": Command(self._evict),
+        }
+
+    # --- exports ---
+
+    async def _create(self, call: Call) -> Mapping[str, Any]:
+        """Makes an export and its first client, or with `replace` changes an export and keeps its clients."""
+        name, replaces = check_name(call.params.get("name"), "an export"), bool(call.params.get("replace"))
+        match call.params.get("paths"), call.params.get("user"):
+            case list(given), None | [int(), int()] as user if all(map(_is_path, given)):
+                paths = check_paths([ExportPath(*path) for path in given])
+            case _:
+                raise errors.InvalidArgument(
+                    "paths: pairs of a path and whether it is writable; user: two ids"
+                )
+        if user is not None and not all(0 <= number <= _ID_MAX for number in user):
+            raise errors.InvalidArgument(f"a uid or gid is 0 to {_ID_MAX}")
+        await self._resources.store.barrier()
+        former = await (self._registry.require if replaces else self._registry.find)(name)
+        owner = await self._owner(paths)
+        if former is not None:
+            if not replaces:
+                raise errors.AlreadyExists(
+                    f"the export {name} exists: `aspen client add {name} CLIENT` prints a line for another "
+                    "host, and --replace changes its paths"
+                )
+            export = Export(name, paths, *(user or former.export[2:]))
+            await self._registry.put(export, former, _by(call))
+            return {"export": export.described()}
+        client, _, _ = _client_settings(call)
+        await self._registry.check_unused(client)
+        await self._registry.check_policy(name)
+        began = await self._server.port.listen()  # first, since the port may be taken
+        export = Export(name, paths, *(user or owner))
+        await self._registry.put(export, None, _by(call))
+        return {"export": export.described(), **await self._line(name, call), "began": began}
+
+    async def _owner(self, paths: tuple[ExportPath, ...]) -> tuple[int, int]:
+        """Returns the owner of the first directory, preferring a writable one. Raises NotFound if a path of
+        files/ or kv/ is not a directory.
+        """
+        member, owners = self._server.member, []
+        for path in sorted(paths, key=lambda path: not path.is_writable):
+            if path.tree != SECRETS:
+                scope = member.files if path.tree == FILES else member.kv
+                try:
+                    attr = await scope.tree.getattr(await scope.root(path))
+                except errors.NotFound:
+                    raise errors.NotFound(
+                        f"{path} is not a directory: make it first; an exported path follows no symbolic link"
+                    ) from None
+                owners.append((attr.uid, attr.gid))
+        return owners[0] if owners else (NOBODY, NOBODY)
+
+    async def _list(self, call: Call) -> list[dict[str, Any]]:
+        await self._resources.store.barrier()
+        clients = await self._registry.clients()
+        return [
+            export.described() | {"clients": [one["name"] for one in clients if one["export"] == export.name]}
+            for export in await self._registry.exports()
+        ]
+
+    async def _delete(self, call: Call) -> list[str]:
+        await self._resources.store.barrier()
+        return await self._registry.delete(check_name(call.params.get("name"), "an export"), _by(call))
+
+    # --- clients ---
+
+    async def _add(self, call: Call) -> Mapping[str, Any]:
+        await self._resources.store.barrier()
+        return await self._line(check_name(call.params.get("name"), "an export"), call)
+
+    async def _line(self, export: str, call: Call) -> dict[str, Any]:
+        client, ttl_s, pinned = _client_settings(call)
+        await self._registry.require(export)
+        began = await self._server.port.listen()
+        auth = await self._registry.add(export, client, ttl_s, _by(call))
+        made = self._credentials(export, client, auth["client_token"], pinned)
+        return {
+            "is_capped": auth["lease_duration"] < ttl_s,
+            "client": client,
+            "credentials": made.encode(),
+            "accessor": auth["accessor"],
+            "ttl_s": auth["lease_duration"],
+            "addresses": made.addresses,
+            "began": began,
+            "has_locks": self._resources.has_network,
+            "sealed": await self._sealed(),
+        }
+
+    async def _public_line(self, call: Call) -> Mapping[str, Any]:
+        export, pinned = check_name(call.params.get("name"), "an export"), _pinned(call)
+        await self._resources.store.barrier()
+        await self._registry.require(export)
+        await self._server.port.listen()
+        made = self._credentials(export, "", "", pinned)
+        return {"line": made.encode(), "addresses": made.addresses, "policy": f"export-{export}"}
+
+    def _credentials(
+        self, export: str, client: str, token: str, pinned: tuple[str, ...]
+    ) -> ClientCredentials:
+        by_node, own = self._server.port.addresses(), self._resources.store.node_id
+        others = [some[0] for node, some in sorted(by_node.items()) if some and node != own]
+        where = pinned or tuple(dict.fromkeys([*by_node[own][:2], *others]))[:_LINE_ADDRESSES_MAX]
+        fingerprints = tuple(map(fingerprint, self._server.port.authorities()))
+        cluster = self._resources.cluster.rpartition("/")[0]
+        return ClientCredentials(cluster, export, client, token, where, fingerprints, bool(pinned))
+
+    async def _clients(self, call: Call) -> Mapping[str, Any]:
+        await self._resources.store.barrier()
+        clients = await self._registry.clients()
+        found = await self._ask_all(SESSIONS, None, self._server.sessions())
+        return {"clients": clients, **found, "sealed": await self._sealed()}
+
+    async def _sealed(self) -> list[str]:
+        """Returns the names of the other members that refuse clients because they are sealed."""
+        return [row["member"] for row in (await self._ask_all(SEALED, None, []))["sessions"]]
+
+    async def _sealed_here(self, node: int, body: Any) -> Any:
+        return [] if self._registry.is_open else [{}]
+
+    async def _revoke(self, call: Call) -> None:
+        await self._resources.store.barrier()
+        await self._registry.revoke(check_name(call.params.get("name"), "a client"), _by(call))
+        await self._server.check_tokens()
+
+    async def _evict(self, call: Call) -> Mapping[str, Any]:
+        which = str(call.params.get("name"))
+        return await self._ask_all(EVICT, which, self._server.evict(which))
+
+    async def _sessions_here(self, node: int, body: Any) -> Any:
+        return self._server.sessions()
+
+    async def _evict_here(self, node: int, body: Any) -> Any:
+        return self._server.evict(str(body))
+
+    async def _ask_all(self, kind: str, body: Any, own: list[dict[str, Any]]) -> dict[str, Any]:
+        """Returns the rows in the answers of all members, and the names of those that gave none."""
+        resources, names = self._resources, self._resources.node_names()
+        answers = {resources.store.node_id: own}
+
+        async def ask(node: int) -> None:
+            assert resources.peers is not None
+            with suppress(errors.ClusterError):
+                try:
+                    answers[node] = await resources.peers.request(node, kind, body, timeout_s=_PEER_S)
+                except errors.NotSupported:  # its release serves no clients
+                    answers[node] = []
+
+        members = sorted(self._server.port.addresses())
+        async with trio.open_nursery() as nursery:
+            for node in set(members) - answers.keys():
+                nursery.start_soon(ask, node)
+        return {
+            "sessions": [
+                {**row, "member": names.get(node, "")} for node in sorted(answers) for row in answers[node]
+            ],
+            "silent": [names.get(node, str(node)) for node in members if node not in answers],
+        }
+
+
+def _is_path(value: Any) -> bool:
+    return isinstance(value, list) and [type(item) for item in value] == [bytes, bool]
+
+
+def _client_settings(call: Call) -> tuple[str, int, tuple[str, ...]]:
+    """Returns a new client's name, the TTL of its token, and the addresses that it is pinned to."""
+    client = check_name(call.params.get("client"), "a client")
+    ttl_s = call.params.get("ttl_s")
+    if type(ttl_s) is not int or ttl_s <= 0:
+        raise errors.InvalidArgument("ttl_s: a number of seconds is needed")
+    return client, ttl_s, _pinned(call)
+
+
+def _pinned(call: Call) -> tuple[str, ...]:
+    pinned = call.params.get("addresses") or []
+    if not isinstance(pinned, list) or len(pinned) > ADDRESSES_MAX:
+        raise errors.InvalidArgument(f"a client has {ADDRESSES_MAX} addresses at most")
+    return tuple(str(addresses.parse(str(address))) for address in pinned)

@@ -1,0 +1,393 @@
+"""Admits clients to this member, keeps checking their tokens, and ends their sessions.
+
+A connection's calls are in `channel.py`, its open files in `session.py`, exports and tokens in `registry.py`.
+"""
+
+import hashlib
+import logging
+import random
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import addresses, frames
+from aspenfs.cluster.peers.frames import PeerFrameType
+from aspenfs.cluster.peers.tls_stream import TlsStream
+from aspenfs.features.client_mounts.core import key_proof, protocol
+from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX
+from aspenfs.features.client_mounts.core.export import check_name
+from aspenfs.features.client_mounts.core.protocol import (
+    SESSION_S,
+    Attach,
+    Attached,
+    LoginAnswer,
+    LoginRequest,
+    Notice,
+)
+from aspenfs.features.client_mounts.service.channel import ClientChannel
+from aspenfs.features.client_mounts.service.registry import Grant, Registry
+from aspenfs.features.client_mounts.service.scopes import FilesScope, KvScope
+from aspenfs.features.client_mounts.service.session import Member, Session
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.features.resources import Resources
+from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.host.periodic import repeat
+from aspenfs.limits import KIB, PEER_IDLE_MS
+from aspenfs.vfs.coherence import Coherence
+
+log = logging.getLogger(__name__)
+
+SESSIONS_MAX: Final = 1024  # of one member
+TOKEN_SESSIONS_MAX: Final = 256  # of one holder on one member, so that it cannot lock the others out
+CHECK_S: Final = 2.0  # between two checks of each token
+_CERTIFICATE_S: Final = 5.0  # between two checks of each certificate
+_CUT_OFF_S: Final = 6.0  # without a majority, a member cannot learn of revocations; an election takes less
+_EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
+_UNSENT_BYTES: Final = 256 * KIB
+
+
+class ClientServer:
+    """All sessions of clients on this member. It is the part of the feature `client_mounts`."""
+
+    def __init__(self, resources: Resources) -> None:
+        filesystem, port, secrets = resources.filesystem, resources.clients, resources.part(SecretsTree)
+        assert filesystem is not None
+        assert port is not None
+        self.resources, self.port, self.registry = resources, port, Registry(secrets.core)
+        self.member = Member(
+            filesystem,
+            Coherence(filesystem.coherence.store),
+            FilesScope(resources.part(FilesTree)),
+            KvScope(resources.part(KVTree), filesystem.fronts),
+            secrets,
+            resources.part(SnapshotsTree),
+            resources.clock,
+            filesystem.inodes.table("exports.handles"),
+            resources.has_network,
+        )
+        self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
+        self._sessions: dict[bytes, Session] = {}
+        self._channels: dict[bytes, ClientChannel] = {}  # by the key of their session, like the next two
+        self._ends_at: dict[bytes, float] = {}  # of the sessions without a connection
+        self._renews_at: dict[bytes, float] = {}
+        self._tasks: trio.Nursery | None = None
+        self._is_running, self._is_stopping = trio.Event(), False
+        self._counts = Counter[str]()
+        self._contact: tuple[Any, ...] = ()  # as the clients have it
+        port.accept_clients(self._greeted)
+
+    async def run(self) -> None:
+        """Goes on with the sessions of the previous daemon, and serves clients until cancelled."""
+        for key, (salt, revision) in self._records.items():
+            self._sessions[key] = Session(self.member, key, salt, revision)
+            self._ends_at[key] = trio.current_time() + SESSION_S
+        for (key, handle), record in list(self.member.records.items()):
+            if not self._sessions[key].inherit(handle, record):
+                del self.member.records[key, handle]
+        async with trio.open_nursery() as self._tasks:
+            self._is_running.set()
+            self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
+            self._tasks.start_soon(repeat, _CERTIFICATE_S, self._check_certificates)
+            await repeat(CHECK_S, self.check_tokens)
+
+    # --- admission ---
+
+    async def _greeted(self, stream: TlsStream, kind: int, payload: bytes, host: str) -> ClientChannel | None:
+        answer: tuple[Any, ...] = ()
+        try:
+            greeting = frames.unpack_greeting(payload)
+            await self._is_running.wait()
+            if kind == PeerFrameType.ATTACH:
+                return await self._admit(stream, protocol.check_attach(greeting), host)
+            if kind == PeerFrameType.LOGIN:
+                answer = await self._log_in(stream, protocol.check_login(greeting), host)
+            else:
+                token = protocol.check_logout(greeting)
+                await self.resources.store.barrier()
+                await self.registry.log_out(token, host)
+        except errors.AspenError:
+            self._counts["refused_total"] += 1
+            raise
+        await stream.send([frames.encode(PeerFrameType(kind), answer)])
+        return None
+
+    async def _log_in(self, stream: TlsStream, request: LoginRequest, host: str) -> LoginAnswer:
+        """Makes a token. A connected session of the same client and holder goes on with it."""
+        check_name(request.export, "an export")
+        await self.resources.store.barrier()
+        grant, ttl_s = await self.registry.log_in(request, await self._proven(request, stream), host)
+        key, token = _key(request.id, grant), grant.identity.shown
+        channel = self._channels.get(key)
+        if channel is None or channel.address != host or channel.session.revision != grant.stored.revision:
+            return LoginAnswer(token, ttl_s, False)
+        channel.attach = channel.attach._replace(token=token)
+        channel.session.admit(grant, host)
+        self._renews_at[key] = 0.0
+        return LoginAnswer(token, ttl_s, True)
+
+    async def _admit(self, stream: TlsStream, attach: Attach, host: str) -> ClientChannel:
+        await self.resources.store.barrier()
+        grant = await self.registry.admit(attach.token, check_name(attach.export, "an export"), host)
+        grant = grant.with_certificates(await self._proven(attach, stream))
+        await self.registry.check_certificate(grant.identity)
+        if grant.stored.export.is_writable:
+            await self._share_kernel_cache()
+        key = _key(attach.id, grant)
+        session = await self._session(key, grant)
+        if session.is_admitted and session.grant.identity.shown != grant.identity.shown:
+            self._renews_at[key] = 0.0
+        session.admit(grant, host)
+        assert self._tasks is not None
+        channel = self._channels[key] = ClientChannel(stream, session, attach, host, self._tasks, self._ended)
+        self._ends_at.pop(key, None)
+        self._renews_at.setdefault(key, 0.0)
+        with suppress(OSError):  # the client has gone already
+            addresses.tune(stream.socket, unsent_bytes=_UNSENT_BYTES, silence_ms=PEER_IDLE_MS)
+        own = self.resources.node_names().get(self.resources.store.node_id, "")
+        attached = Attached(
+            own, grant.client, grant.stored.export, tuple(session.handles), *self.contact(), has_values=True
+        )
+        channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
+        self._tasks.start_soon(self._renew, key, grant)
+        log.info("clients: client=%s export=%s address=%s connected", grant.client, attach.export, host)
+        return channel
+
+    async def _proven(self, greeting: Attach | LoginRequest, stream: TlsStream) -> tuple[bytes, ...]:
+        """Returns the certificates of a greeting, or none unless their key has signed for this connection."""
+        if not greeting.chain:
+            return ()
+        check = partial(key_proof.is_proven, greeting.chain, greeting.signature, stream.binding())
+        return greeting.chain if await trio.to_thread.run_sync(check) else ()
+
+    async def _share_kernel_cache(self) -> None:
+        coherence = self.member.filesystem.coherence
+        coherence.admit_writing_clients()
+        with trio.move_on_after(_EXPIRY_S):
+            while coherence.has_long_timeouts:  # noqa: ASYNC110 – `CacheExpiry` polls too
+                await trio.sleep(0.02)
+
+    async def _session(self, key: bytes, grant: Grant) -> Session:
+        """Returns the session to resume or a new one, without a connection. No await may follow."""
+        while True:
+            session = self._sessions.get(key)
+            if (former := self._channels.get(key)) is not None:
+                former.end("the client has connected again")
+                await former.is_idle.wait()
+            elif session is not None and session.revision != grant.stored.revision:
+                self._end(key)
+            else:
+                break
+        if self._is_stopping:
+            raise errors.Busy("this member is stopping")
+        if session is None:
+            own = sum(one.is_admitted and one.grant.holder == grant.holder for one in self._sessions.values())
+            if len(self._sessions) >= SESSIONS_MAX or own >= TOKEN_SESSIONS_MAX:
+                raise errors.Overloaded(
+                    f"a member serves {SESSIONS_MAX} clients, and {TOKEN_SESSIONS_MAX} of one identity"
+                )
+            salt = self.member.secrets.core.entropy.random_bytes(protocol.ID_BYTES)
+            session = self._sessions[key] = Session(self.member, key, salt, grant.stored.revision)
+            self._records[key] = salt, session.revision
+        return session
+
+    def contact(self) -> tuple[tuple[str, ...], tuple[bytes, ...]]:
+        """Returns the members' addresses and the CAs. Of a large cluster it has a sample that differs
+        between the members.
+        """
+        members = list(self.port.addresses().values())
+        random.Random(self.resources.store.node_id).shuffle(members)
+        ranked = sorted(
+            (rank, order, one) for order, some in enumerate(members) for rank, one in enumerate(some)
+        )
+        found = list(dict.fromkeys(address for _, _, address in ranked))[:ADDRESSES_MAX]
+        return tuple(sorted(found)), tuple(self.port.authorities())
+
+    # --- tokens ---
+
+    async def check_tokens(self) -> None:
+        """Ends the sessions that are no longer allowed, and sends the clients elsewhere if this member cannot
+        tell.
+        """
+        if not self._channels:
+            return
+        try:
+            with trio.fail_after(_CUT_OFF_S):
+                await self.resources.store.barrier()
+        except (trio.TooSlowError, errors.AspenError):
+            for channel in self._channels.values():
+                channel.give_up("the member cannot reach a majority", returns=False)
+            return
+        contact, former = self.contact(), self._contact
+        self._contact = contact
+        for key, channel in list(self._channels.items()):
+            if contact != former:
+                channel.notify((Notice.CONTACT, *contact))
+            await self._check_token(key, channel)
+            await trio.lowlevel.checkpoint()
+
+    async def _check_token(self, key: bytes, channel: ClientChannel) -> None:
+        attach = channel.attach
+        try:
+            grant = await self.registry.check(attach.token, attach.export, channel.address)
+        except errors.AccessDenied as error:
+            self._refuse(channel, attach, error)
+        except errors.AspenError as error:
+            self._leave(channel, str(error))
+        else:
+            if grant.stored.revision != channel.session.revision:
+                self._leave(channel, "the export was changed")
+            elif trio.current_time() >= self._renews_at.get(key, float("inf")):
+                assert self._tasks is not None
+                self._tasks.start_soon(self._renew, key, channel.session.grant)
+
+    async def _check_certificates(self) -> None:
+        """Ends the access of revoked certificates. It is slow, and must not delay `check_tokens`."""
+        for channel in list(self._channels.values()):
+            attach = channel.attach
+            try:
+                await self.registry.check_certificate(channel.session.grant.identity)
+            except errors.AccessDenied as error:
+                self._refuse(channel, attach, error)
+            except errors.AspenError as error:
+                log.debug("clients: a certificate is left to the next check: %s", error)
+            await trio.lowlevel.checkpoint()
+
+    def _refuse(self, channel: ClientChannel, attach: Attach, error: errors.AccessDenied) -> None:
+        """Ends a connection because of the token in `attach`, unless a login has replaced that meanwhile."""
+        if channel.attach is not attach:
+            return
+        self._counts["revoked_total"] += not channel.is_leaving
+        if attach.method:  # the session waits for its next login
+            assert self._tasks is not None
+            self._tasks.start_soon(partial(channel.leave, str(error), returns=True, syncs=True))
+        else:
+            self._evict(channel, str(error), error)
+
+    async def _renew(self, key: bytes, grant: Grant) -> None:
+        if trio.current_time() < self._renews_at.get(key, float("inf")):
+            return
+        self._renews_at[key], next_s = float("inf"), CHECK_S
+        try:
+            next_s, left_s = await self.registry.renew(grant.identity)
+            channel = self._channels.get(key)
+            if channel is not None and channel.attach.token != grant.identity.shown:
+                next_s = 0.0  # a login has replaced the token meanwhile
+            elif channel is not None and channel.attach.method and left_s:
+                channel.notify((Notice.EXPIRY, left_s))
+        except errors.AspenError as error:
+            log.info("clients: client=%s the token is not renewed yet: %s", grant.client, error)
+        if key in self._renews_at:
+            self._renews_at[key] = trio.current_time() + next_s
+
+    # --- ending ---
+
+    def _leave(self, channel: ClientChannel, cause: str) -> None:
+        assert self._tasks is not None
+        channel.has_detached = True
+        self._tasks.start_soon(partial(channel.leave, cause, returns=False, syncs=True))
+
+    def _evict(self, channel: ClientChannel, cause: str, refusal: errors.AspenError) -> None:
+        channel.has_detached = True
+        channel.end(cause, refusal)
+
+    def evict(self, which: str) -> list[dict[str, Any]]:
+        """Ends the sessions with this client name or id at once, which frees their locks. Returns them."""
+        found = {key: row for key, row in self._rows().items() if which in (row["client"], row["id"])}
+        for key in found:
+            if key in self._channels:
+                self._leave(self._channels[key], "an administrator has evicted it")
+            else:
+                self._end(key)
+        self._counts["evicted_total"] += len(found)
+        return list(found.values())
+
+    def _ended(self, channel: ClientChannel) -> None:
+        key = channel.session.key
+        del self._channels[key]
+        self._counts.update(_traffic(channel))
+        log.info("clients: client=%s disconnected: %s", channel.session.grant.client, channel.cause)
+        self._ends_at[key] = channel.heard_at + SESSION_S
+        if channel.has_detached or not channel.session.handles:
+            self._end(key)
+
+    async def _expire(self) -> None:
+        for key in [key for key, end in self._ends_at.items() if end <= trio.current_time()]:
+            self._counts["expired_total"] += 1
+            self._end(key)
+
+    def _end(self, key: bytes) -> None:
+        session = self._sessions.pop(key)
+        self._ends_at.pop(key, None)
+        self._renews_at.pop(key, None)
+        assert self._tasks is not None
+        self._tasks.start_soon(session.close, session.take_all())
+        del self._records[key]
+
+    async def drain(self, hands_over: bool) -> None:
+        """Sends all clients away in order. For a successor their sessions stay."""
+        self._is_stopping = True
+        cause = "the member is restarting" if hands_over else "the member has stopped"
+        async with trio.open_nursery() as nursery:
+            for channel in self._channels.values():
+                nursery.start_soon(partial(channel.leave, cause, returns=hands_over, syncs=True))
+        if not hands_over:
+            for session in list(self._sessions.values()):
+                await session.close(session.take_all())
+
+    # --- status ---
+
+    def _rows(self) -> dict[bytes, dict[str, Any]]:
+        rows = {}
+        for key, session in self._sessions.items():
+            channel = self._channels.get(key)
+            rows[key] = {
+                "id": hashlib.sha256(key).hexdigest()[:8],
+                "client": session.grant.client if session.is_admitted else None,
+                "export": session.grant.stored.export.name if session.is_admitted else None,
+                "login": (channel and channel.attach.method) or None,
+                "connected": channel is not None,
+                "address": channel and channel.address,
+                "host": channel and channel.attach.host,
+                "release": channel and channel.attach.release,
+                "since_ns": channel and channel.since_ns,
+                "calls": channel and channel.call_count,
+                "open_files": len(session.handles),
+            }
+        return rows
+
+    def sessions(self) -> list[dict[str, Any]]:
+        return list(self._rows().values())
+
+    def figures(self) -> Mapping[str, int]:
+        channels, totals = self._channels.values(), Counter(self._counts)
+        for channel in channels:
+            totals.update(_traffic(channel))
+        counted = ("calls", "received_bytes", "sent_bytes", "refused", "revoked", "evicted", "expired")
+        return {
+            "connected": len(channels),
+            "sessions": len(self._sessions),
+            "open_files": sum(len(session.handles) for session in self._sessions.values()),
+            "inodes": sum(len(channel.cache.known) for channel in channels),
+            "unsent_bytes": sum(channel.queued_bytes for channel in channels),
+            **{f"{name}_total": totals[f"{name}_total"] for name in counted},
+        }
+
+
+def _key(id_: bytes, grant: Grant) -> bytes:
+    """Returns the key of a session, which only the same client with the same holder can resume."""
+    return hashlib.sha256(id_ + grant.holder.encode()).digest()[: protocol.ID_BYTES]
+
+
+def _traffic(channel: ClientChannel) -> dict[str, int]:
+    return {
+        "calls_total": channel.call_count,
+        "received_bytes_total": channel.stream.bytes_received,
+        "sent_bytes_total": channel.stream.bytes_sent,
+    }

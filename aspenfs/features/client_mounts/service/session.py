@@ -1,0 +1,237 @@
+"""A client's session on a member: its open files, and with them its locks.
+
+A session outlives its connection by SESSION_S, so a client resumes it after a broken connection or a restart
+of either daemon. Its open files of files/ and kv/ are handles of the member's `FileSystem`, which the
+daemon's successor inherits. What a client has cached belongs to a connection (`client_cache.py`).
+"""
+
+import hashlib
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors, limits
+from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
+from aspenfs.features.client_mounts.core.protocol import ino_of
+from aspenfs.features.client_mounts.service.permissions import ExportUser
+from aspenfs.features.client_mounts.service.registry import Grant
+from aspenfs.features.client_mounts.service.scopes import (
+    FilesScope,
+    KvScope,
+    Scope,
+    SecretsScope,
+    SnapshotsScope,
+)
+from aspenfs.features.secrets.core.router import CallerCredentials
+from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.features.secrets.tree.writers import SecretWriter
+from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.seams import Clock
+from aspenfs.vfs.coherence import Coherence
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.lock_table import Table
+from aspenfs.vfs.tree import OpenFile
+
+log = logging.getLogger(__name__)
+
+HANDLES_MAX: Final = 8192  # of one session
+DRAFTS_MAX: Final = 16  # open secrets of one session that are large or written; each may take 1 MiB
+LOCKS_MAX: Final = 2 * HANDLES_MAX  # locked ranges of one session; the calls under way may pass it
+_SMALL_BYTES: Final = 4096
+
+
+class Member(NamedTuple):
+    """The parts of the member that serve all sessions.
+
+    `coherence` has the barriers of `consistency=open`, whatever the member's own mount has. `records` is the
+    ledger's table of sessions' handles: by session and handle, the member's handle, the path and the flags.
+    """
+
+    filesystem: FileSystem
+    coherence: Coherence
+    files: FilesScope
+    kv: KvScope
+    secrets: SecretsTree
+    snapshots: SnapshotsTree
+    clock: Clock
+    records: dict[tuple[bytes, int], Any]
+    has_locks: bool  # otherwise the member's kernel keeps its locks to itself
+
+
+@dataclass(slots=True)
+class Opened:
+    """A file that a client has open. `fh` is the member's handle for it, or 0 in secrets/."""
+
+    path: ExportPath
+    number: int  # of its inode, as on the wire
+    flags: int
+    target: OpenFile
+    fh: int = 0
+    pid: int = 0  # on the client, of the last process that took a lock through it
+    is_changed: bool = False  # since it was opened
+    failure: errors.AspenError | None = None  # of a write that the client has not waited for
+    sync_failure: errors.AspenError | None = None  # the loss that its last fsync has reported
+    is_resumed: bool = False  # since that fsync, whose answer may have been lost with its connection
+    uses: int = 0  # by calls under way
+    is_released: bool = False  # by the client; as under a kernel, the last of those calls closes it
+
+    @property
+    def ino(self) -> int:
+        return ino_of(self.number)
+
+
+class Session:
+    """One client mount, as its member knows it. `salt` keeps its lock owners apart from all others, and
+    `revision` is that of the export's row. A session that was inherited has no grant until `admit`.
+    """
+
+    grant: Grant
+    user: ExportUser
+    scopes: tuple[Scope, ...]
+    paths: Mapping[bytes, ExportPath]  # by id
+    _secrets: SecretsScope
+
+    def __init__(self, member: Member, key: bytes, salt: bytes, revision: int) -> None:
+        self.member, self.key, self.salt, self.revision = member, key, salt, revision
+        self.handles: dict[int, Opened] = {}
+        self.open_counts = Counter[int]()  # by number
+        self.is_admitted = False
+        self._opening = 0  # calls under way that will add a handle
+        self._locks: dict[int, Table] = {}  # that it holds, by number; only for their count
+        self._lock_count = 0
+
+    def admit(self, grant: Grant, remote: str) -> None:
+        """Prepares the session for a new connection from the host `remote`, or for a new token."""
+        member, export = self.member, grant.stored.export
+        self.grant, self.user = grant, ExportUser(export.uid, export.gid)
+        self.paths = {path.id: path for path in export.reachable}
+        caller = CallerCredentials(grant.identity.shown, remote=remote, client=grant.client)
+        if self.is_admitted:  # its drafts stay visible
+            self._secrets.tree.set_client(caller)
+        else:
+            self._secrets = SecretsScope(member.secrets.for_client(caller), export, self.user)
+        self.scopes = member.files, member.kv, self._secrets, SnapshotsScope(member.snapshots, export)
+        self.is_admitted = True
+
+    def owner_of(self, owner: int) -> int:
+        """Returns the member's id for a lock owner of the client's kernel."""
+        digest = hashlib.blake2b(owner.to_bytes(8, "big"), key=self.salt, digest_size=8).digest()
+        return int.from_bytes(digest, "big")
+
+    def check_lock_room(self) -> None:
+        if self._lock_count >= LOCKS_MAX:
+            raise errors.NoLocks("this client has too many locks")
+
+    def note_locks(self, opened: Opened, change: Callable[[Table], Table], *, may_grow: bool = True) -> None:
+        """Records a change of the session's locks on a file. Without `may_grow` it raises NoLocks if that
+        adds a range beyond a bound, as an unlock does that splits one.
+        """
+        before = self._locks.get(opened.number, ())
+        after = change(before)
+        if not may_grow and len(after) > len(before):
+            self.check_lock_room()
+            if len(after) > limits.LOCKS_MAX:
+                raise errors.NoLocks(f"a file has at most {limits.LOCKS_MAX} locked ranges")
+        self._lock_count += len(after) - len(before)
+        if after:
+            self._locks[opened.number] = after
+        elif before:
+            del self._locks[opened.number]
+
+    # --- open files ---
+
+    def file(self, handle: int) -> Opened:
+        if handle not in self.handles:
+            raise errors.BadHandle("this file is not open on the member")
+        return self.handles[handle]
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Reserves the room for a file that is about to be opened. Raises TooManyFiles."""
+        if len(self.handles) + self._opening >= HANDLES_MAX:
+            raise errors.TooManyFiles("this client has too many open files")
+        self._opening += 1
+        try:
+            yield
+        finally:
+            self._opening -= 1
+
+    async def add(self, handle: int, opened: Opened) -> None:
+        """Registers an open file. One that has the same handle, from a call that is repeated, is released.
+        Raises TooManyFiles, and closes it, if it is one large secret too many.
+        """
+        if opened.path.tree == SECRETS and _is_large(opened.target):
+            secrets = (one.target for other, one in self.handles.items() if not one.fh and other != handle)
+            if sum(map(_is_large, secrets)) >= DRAFTS_MAX:
+                await _close_secret(opened.target, stores=False)
+                raise errors.TooManyFiles("this client has too many open secrets")
+        filesystem, former = self.member.filesystem, self._remove(handle)
+        if opened.path.tree != SECRETS:
+            tree = self.scopes[opened.path.tree].tree
+            inode = filesystem.inodes.inode_of(tree, opened.ino)
+            filesystem.inodes.describe_held(inode)
+            opened.fh = filesystem.add_handle(tree, inode, opened.target)
+            self.member.records[self.key, handle] = opened.fh, opened.path, opened.number, opened.flags
+        self._keep(handle, opened)
+        if former is not None:
+            await self._release(former, stores=False)
+
+    def inherit(self, handle: int, record: Any) -> bool:
+        """Goes on with an open file of the previous daemon. Returns False if the ledger has not kept it."""
+        fh, path, number, flags = record
+        if (kept := self.member.filesystem.handles.get(fh)) is not None:
+            self._keep(handle, Opened(ExportPath(*path), number, flags, kept.target, fh, is_changed=True))
+        return kept is not None
+
+    def _keep(self, handle: int, opened: Opened) -> None:
+        self.handles[handle] = opened
+        self.open_counts[opened.number] += 1
+
+    def _remove(self, handle: int) -> Opened | None:
+        if (opened := self.handles.pop(handle, None)) is not None:
+            self.member.records.pop((self.key, handle), None)
+        return opened
+
+    async def release(self, handle: int, *, stores: bool) -> None:
+        """Closes a file and frees its locks. Without `stores`, a secret that is half written is dropped."""
+        if (opened := self._remove(handle)) is not None:
+            await self._release(opened, stores=stores)
+
+    async def _release(self, opened: Opened, *, stores: bool) -> None:
+        opened.is_released = True
+        if opened.uses:
+            return
+        self.open_counts[opened.number] -= 1
+        if not self.open_counts[opened.number]:
+            del self.open_counts[opened.number]
+        if opened.number in self._locks:
+            self.note_locks(opened, lambda table: tuple(lock for lock in table if lock.handle != opened.fh))
+        if opened.fh:
+            await self.member.filesystem.release(opened.fh)
+        else:
+            await _close_secret(opened.target, stores=stores)
+
+    def take_all(self) -> list[Opened]:
+        """Removes all open files from the session and from the ledger, for `close`."""
+        return [opened for handle in list(self.handles) if (opened := self._remove(handle))]
+
+    async def close(self, files: Iterable[Opened]) -> None:
+        """Closes files that the session no longer has, which frees their locks."""
+        for opened in files:
+            try:
+                await self._release(opened, stores=False)
+            except errors.AspenError as error:
+                log.warning("clients: a file of an ended session was not closed: %s", error)
+
+
+async def _close_secret(secret: OpenFile, *, stores: bool) -> None:
+    if isinstance(secret, SecretWriter) and not stores:
+        secret.discard()
+    await secret.release()
+
+
+def _is_large(secret: OpenFile) -> bool:
+    return len(getattr(secret, "content", b"")) > _SMALL_BYTES or isinstance(secret, SecretWriter)

@@ -1,0 +1,158 @@
+"""The inodes of one tree of a client: their tickets, their numbers at the member, and cached attributes.
+
+An inode of files/ has the same number as on the members. The others are numbered by a counter, and known by
+their tickets. The directories above the exported paths (*stems*) exist only here.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import FILES, TREES, Export, ExportPath
+from aspenfs.features.client_mounts.core.protocol import ino_of
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Attr
+
+ROOT: Final = 1  # of each tree, on the members too
+_FIRST_COUNTED: Final = 1 << 20  # stems have lower numbers
+_FILES_STEMS: Final = 1 << 47  # and in files/ higher ones than any inode
+
+
+class Listing:
+    """The names of a directory as a member has listed them, each with its inode if that is known."""
+
+    __slots__ = ("at_s", "cursor", "in_order", "is_outdated", "member_version", "names", "version")
+
+    def __init__(self, member_version: int | None, version: int, at_s: float) -> None:
+        self.member_version, self.version, self.at_s = member_version, version, at_s
+        self.names: dict[bytes, RemoteInode | None] = {}
+        self.cursor: int | None = None  # of the next page, until all have come
+        self.is_outdated = False
+        self.in_order: list[tuple[int, bytes]] = []  # as the kernel reads them; made when first needed
+
+
+class RemoteInode:
+    """An inode of an export. `number` is the member's, or 0 if this connection has not given it yet.
+
+    `attr` is None if it is not cached. `changed_by` is the `order` of this client's last call that changes
+    it: the answers to earlier calls have outdated attributes. `has_pages` means that the kernel may have its
+    content.
+    """
+
+    __slots__ = (
+        "attr", "attr_at_s", "birth_ns", "changed_by", "has_pages", "ino", "number", "parent", "table",
+        "ticket",
+    )  # fmt: skip
+
+    def __init__(self, table: "RemoteInodes", ino: int, ticket: bytes, parent: int = 0) -> None:
+        self.table, self.ino, self.ticket, self.parent = table, ino, ticket, parent or ino
+        self.attr: Attr | None = None
+        self.attr_at_s = 0.0
+        self.number = self.birth_ns = self.changed_by = 0
+        self.has_pages = False
+
+
+class RemoteInodes:
+    """The inode table of one tree. `stems` has each stem's entries: other stems, and exported paths."""
+
+    def __init__(self, tree: int, mount: Mount) -> None:
+        self.tree, self.mount = tree, mount
+        self.by_ino: dict[int, RemoteInode] = {}
+        self.by_number: dict[int, RemoteInode] = {}
+        self._by_ticket: dict[bytes, RemoteInode] = {}
+        self.stems: dict[int, dict[bytes, int | ExportPath]] = {}
+        self.stem_parents: dict[int, int] = {}
+        # The inodes that the kernel may not have, and since when; the oldest first.
+        self.unused: dict[int, float] = {}
+        self._stem_numbers: dict[bytes, int] = mount.table(f"{TREES[tree]}.stems")
+        self._last_ino = _FIRST_COUNTED
+
+    def show(self, export: Export) -> None:
+        """Builds the stems of an export, in place of any earlier ones."""
+        self.stems = {ino: {} for ino in (ROOT, *self._stem_numbers.values())}
+        for path in export.reachable:
+            if path.tree != self.tree:
+                continue
+            if not path.names:  # the whole tree
+                del self.stems[ROOT]
+                self.by_ino.setdefault(ROOT, RemoteInode(self, ROOT, path.id)).ticket = path.id
+                return
+            parent = ROOT
+            for count, name in enumerate(path.names[:-1], 1):
+                unused = (_FILES_STEMS if self.tree == FILES else ROOT) + len(self._stem_numbers) + 1
+                ino = self._stem_numbers.setdefault(b"/".join(path.names[:count]), unused)
+                self.stems[parent][name], self.stem_parents[ino], parent = ino, parent, ino
+                self.stems.setdefault(ino, {})
+            self.stems[parent][path.names[-1]] = path
+
+    def find(self, ino: int) -> RemoteInode:
+        """Returns an inode for a call. Raises ReadOnly for a stem, since only changes ask for those."""
+        if ino in self.stems:
+            raise errors.ReadOnly("this directory is above the export")
+        if (inode := self.by_ino.get(ino)) is None:
+            raise errors.Stale(f"inode {ino} is forgotten")
+        return inode
+
+    def given(self, number: int, ticket: bytes, now_s: float) -> RemoteInode:
+        """Returns the inode for an entry of an answer, and makes it if it is new."""
+        inode = self.by_number.get(number)
+        if inode is None:
+            ino = ino_of(number)
+            is_stable = self.tree == FILES or ino == ROOT
+            inode = self.by_ino.get(ino) if is_stable else self._by_ticket.get(ticket)
+            if inode is None:
+                self._last_ino += not is_stable
+                ino = ino if is_stable else self._last_ino
+                inode = self.by_ino[ino] = RemoteInode(self, ino, b"")
+            self.bind(inode, number)
+        if inode.ticket != ticket:
+            self.set_ticket(inode, ticket)
+        if not self.mount.knows(inode.ino):
+            self.unused.pop(inode.ino, None)
+            self.unused[inode.ino] = now_s
+        return inode
+
+    def with_ticket(self, number: int, ticket: bytes) -> RemoteInode | None:
+        """Returns the inode whose ticket the member has resolved to `number`."""
+        ino = ino_of(number)
+        return self.by_ino.get(ino) if self.tree == FILES or ino == ROOT else self._by_ticket.get(ticket)
+
+    def bind(self, inode: RemoteInode, number: int) -> None:
+        """Gives an inode its number at the member; 0 takes it away."""
+        self.by_number.pop(inode.number, None)
+        if (former := self.by_number.pop(number, None)) is not None:
+            former.number = 0
+        inode.number = number
+        if number:
+            self.by_number[number] = inode
+
+    def set_ticket(self, inode: RemoteInode, ticket: bytes) -> None:
+        if inode.ino == ROOT:  # it keeps the ticket of its path
+            return
+        if self._by_ticket.get(inode.ticket) is inode:
+            del self._by_ticket[inode.ticket]
+        inode.ticket = ticket
+        if ticket and self.tree != FILES:
+            self._by_ticket[ticket] = inode
+        self.mount.inode_changed(inode.ino)
+
+    def drop(self, inode: RemoteInode) -> None:
+        del self.by_ino[inode.ino]
+        if self._by_ticket.get(inode.ticket) is inode:
+            del self._by_ticket[inode.ticket]
+        self.bind(inode, 0)
+        inode.attr = None
+
+    def unbind_all(self) -> None:
+        """Forgets the numbers of a connection that has ended."""
+        for inode in self.by_number.values():
+            inode.number = 0
+        self.by_number.clear()
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        """Restores the previous daemon's inodes from their tickets and parents."""
+        if self.tree != FILES:
+            self._last_ino = max(self._last_ino, last_ino)
+        for ino, (ticket, parent) in described.items():
+            inode = self.by_ino.setdefault(ino, RemoteInode(self, ino, b"", parent))
+            self.set_ticket(inode, ticket)

@@ -1,0 +1,61 @@
+"""What the trees of a client need from its connection to a member. `service/link.py` implements it."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.tree.inodes import RemoteInode
+from aspenfs.state_machine.watch import Signal
+
+RemoteStep = tuple[RemoteInode | int, bytes, RemoteInode]  # as `protocol.WireStep`
+
+
+@dataclass(slots=True, eq=False)
+class RemoteCall:
+    """One call to a member, and later its outcome. A `RemoteInode` among the `arguments` is sent as the
+    reference that it has at that time.
+
+    `is_repeatable` means that it is sent again if a member may have run it; otherwise it fails with EIO then.
+    `check` is called before it is sent again, and may raise. `done` is called with the outcome in the order
+    of the member's frames, so before any later notice. `order` rises with each call that is started.
+    """
+
+    name: str
+    arguments: tuple[Any, ...]
+    path: Sequence[RemoteStep] = ()
+    is_repeatable: bool = True
+    check: Callable[[], None] | None = None
+    done: Callable[["RemoteCall"], None] | None = None
+    order: int = 0
+    result: Any = None
+    entries: Sequence[tuple[RemoteInode, Any]] = ()  # each with the attributes that came with the answer
+    error: errors.AspenError | None = None
+    changed_steps: Sequence[int] = ()  # of `path`, if that is why it has failed
+
+
+class Link(Protocol):
+    @property
+    def is_connected(self) -> bool: ...
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the member was heard so recently that it surely has this client's session."""
+
+    @property
+    def has_values(self) -> bool:
+        """`Attached.has_values` of the last member, or True before the first."""
+
+    def now_s(self) -> float: ...
+
+    def start(self, call: RemoteCall, *, is_first: bool = False) -> Signal:
+        """Queues a call, `is_first` before all that wait. Returns a signal that is set with its outcome."""
+
+    async def run_call(self, call: RemoteCall) -> RemoteCall:
+        """Queues a call, waits for its outcome and returns it, or raises its error.
+
+        Without a member it fails with NoQuorum after a while. Only a wait for a lock can be cancelled.
+        """
+
+    async def wait_sent(self, call: RemoteCall) -> None:
+        """Waits until a started call is on its way to the member, or has its outcome."""

@@ -1,0 +1,193 @@
+"""What the trees of one client share: its inodes and open files, and the frames that change them.
+
+The link passes each answer's entries and each notice to this module at once, in the order in which they have
+come. So a cached attribute is never older than the last notice.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import Export, ExportPath
+from aspenfs.features.client_mounts.core.protocol import ITEMS_MAX, PATH_ID_BYTES, TREE_SHIFT, Notice
+from aspenfs.features.client_mounts.tree.files import RemoteFiles
+from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
+from aspenfs.features.client_mounts.tree.link import Link, RemoteCall, RemoteStep
+from aspenfs.limits import LISTING_NAMES_MAX
+from aspenfs.lru import Lru
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.path_tracker import CACHED_PATH
+from aspenfs.vfs.tree import Attr, Invalidation, PathChanged, Tree, Usage
+
+UNUSED_S: Final = 1.0  # after which an inode that the kernel has not taken is dropped
+LISTED_NAMES_MAX: Final = LISTING_NAMES_MAX // 4  # in all cached listings; a larger one counts as this many
+
+
+class RemoteExport:
+    """The export of a client mount. `owner` is the local uid and gid that stand for the export's user, and
+    `after_crash` whether the previous daemon has crashed.
+    """
+
+    def __init__(
+        self, link: Link, filesystem: FileSystem, export: Export, owner: tuple[int, int], *, after_crash: bool
+    ) -> None:
+        self.link, self.filesystem, self.export = link, filesystem, export
+        self.owner, self.after_crash = owner, after_crash
+        self.files = RemoteFiles(link, filesystem.inodes.table)
+        self.tables: dict[int, tuple[Tree, RemoteInodes]] = {}  # by the tree's index
+        self._tables_of: dict[Tree, RemoteInodes] = {}
+        self.listings: Lru[RemoteInode, Listing] = Lru(LISTED_NAMES_MAX)
+        self.usage = Usage(4096, 0, 0, 0, 0)  # the last that a member has reported
+        self._versions = 0
+
+    def add(self, tree: Tree, table: RemoteInodes) -> None:
+        self.tables[table.tree], self._tables_of[tree] = (tree, table), table
+        table.show(self.export)
+
+    def new_version(self) -> int:
+        self._versions += 1
+        return self._versions
+
+    # --- calls ---
+
+    async def call_by_path(self, name: str, *arguments: Any, **settings: Any) -> RemoteCall:
+        """Runs a call with the names through which its system call may have come. Raises PathChanged if the
+        member has found one of them changed.
+        """
+        names, path = list[tuple[int, bytes]](), list[RemoteStep]()
+        for parent, part, child in CACHED_PATH.get()[:ITEMS_MAX]:
+            if (step := self._step(parent, part, child)) is not None:
+                names.append((parent, part))
+                path.append(step)
+        call = RemoteCall(name, arguments, path, **settings)
+        try:
+            return await self.link.run_call(call)
+        except errors.Stale:
+            if call.changed_steps:
+                raise PathChanged([names[index] for index in call.changed_steps]) from None
+            raise
+
+    def _step(self, parent: int, name: bytes, child: int) -> RemoteStep | None:
+        locate = self.filesystem.inodes.locate
+        (tree, above), (_, below) = locate(parent), locate(child)
+        table = self._tables_of[tree]
+        inode, directory = table.by_ino.get(below), table.by_ino.get(above)
+        if inode is None:
+            return None
+        if above in table.stems:
+            path = table.stems[above].get(name)
+            return (~int.from_bytes(path.id, "big"), name, inode) if isinstance(path, ExportPath) else None
+        return None if directory is None else (directory, name, inode)
+
+    def changing(self, call: RemoteCall, *inodes: RemoteInode | None) -> None:
+        """Drops the attributes of inodes that a call has changed, unless its answer has the new ones."""
+        given = [inode for inode, _ in call.entries]
+        for inode in inodes:
+            if inode is not None:
+                inode.changed_by = max(inode.changed_by, call.order)
+                if inode not in given:
+                    inode.attr = None
+
+    def name_changed(self, directory: RemoteInode, name: bytes | None) -> None:
+        """Marks the listing of a directory as outdated. A reader that has begun it may go on."""
+        if (listing := self.listings.get(directory)) is not None:
+            listing.is_outdated, listing.version = True, self.new_version()
+            if name is not None and name in listing.names:
+                listing.names[name] = None
+
+    def sweep(self) -> None:
+        """Drops the inodes that the kernel does not have, and tells the member. Call it often."""
+        now_s, inodes, numbers = self.link.now_s(), self.filesystem.inodes, list[int]()
+        for tree, table in self.tables.values():
+            for ino, since_s in list(table.unused.items()):
+                if since_s > now_s - UNUSED_S:
+                    break
+                del table.unused[ino]
+                inode = table.by_ino.get(ino)
+                is_used = (
+                    ino == ROOT or inode in self.files.by_inode or inodes.knows(inodes.inode_of(tree, ino))
+                )
+                if inode is not None and not is_used:
+                    numbers += [inode.number] if inode.number else []
+                    self.listings.drop(inode)
+                    table.drop(inode)
+        for start in range(0, len(numbers), ITEMS_MAX // 8):
+            some = numbers[start : start + ITEMS_MAX // 8]
+            self.link.start(RemoteCall("forget", (some,), is_repeatable=False, check=_refuse))
+
+    # --- what the link receives ---
+
+    def accept(self, call: RemoteCall, entries: Sequence[Any]) -> None:
+        """Caches the entries of an answer, and puts them into `call.entries`."""
+        now_s, export, (uid, gid) = self.link.now_s(), self.export, self.owner
+        found = []
+        for number, ticket, (mode, nlink, its_uid, its_gid, *rest), birth_ns in entries:
+            inode = self.tables[number >> TREE_SHIFT][1].given(number, ticket, now_s)
+            shown = uid if its_uid == export.uid else its_uid, gid if its_gid == export.gid else its_gid
+            attr = Attr(inode.ino, mode, nlink, *shown, *rest)
+            if call.order >= inode.changed_by:
+                inode.attr, inode.attr_at_s = attr, now_s
+            inode.birth_ns = birth_ns
+            found.append((inode, attr))
+        call.entries = found
+
+    def notice(self, kind: int, number: int = 0, value: Any = None, *later: Any) -> None:
+        """Handles a notice about inodes."""
+        if kind == Notice.EVERYTHING:
+            self.drop_caches()
+        if (found := self.tables.get(number >> TREE_SHIFT)) is None:
+            return
+        tree, table = found
+        inode = table.with_ticket(number, value) if kind == Notice.BOUND else table.by_number.get(number)
+        if inode is None:
+            return
+        if kind == Notice.INODE:
+            self._invalidate(tree, inode, data=value)
+        elif kind == Notice.NAME:
+            self.name_changed(inode, value)
+            self.filesystem.invalidate(tree, Invalidation(parent=inode.ino, name=value))
+        elif kind == Notice.TICKET:
+            table.set_ticket(inode, value)
+        elif kind in (Notice.BOUND, Notice.UNBOUND):
+            # Each call that was sent with a ticket brings a BOUND, and a needless invalidation makes the
+            # kernel discard the reply to a GETATTR.
+            is_moved = kind == Notice.UNBOUND or (inode.number != number and len(value) > PATH_ID_BYTES)
+            if inode.number and is_moved:  # it may have missed a notice
+                self._invalidate(tree, inode, data=True)
+            table.bind(inode, number if kind == Notice.BOUND else 0)
+
+    def _invalidate(self, tree: Tree, inode: RemoteInode, *, data: bool) -> None:
+        inode.attr = None
+        if data:
+            inode.has_pages = False
+            self.files.data_changed(inode)
+            self.name_changed(inode, None)
+        self.filesystem.invalidate(tree, Invalidation(inode.ino, data))
+
+    def drop_caches(self) -> None:
+        for _, table in self.tables.values():
+            for inode in table.by_ino.values():
+                inode.attr, inode.has_pages = None, False
+                self.name_changed(inode, None)
+        for inode in self.files.by_inode:
+            self.files.data_changed(inode)
+        self.filesystem.invalidate_all()
+
+    def connected(self, export: Export, kept: Collection[int], queued: Collection[int]) -> None:
+        """Starts anew with a member that has told this connection nothing yet."""
+        is_changed, self.export = export != self.export, export
+        for _, table in self.tables.values():
+            table.unbind_all()
+            if is_changed:
+                table.show(export)
+        self.listings.clear()
+        self.drop_caches()
+        self.filesystem.paths.all_changed()
+        self.files.resume(kept, queued)
+
+    def synced(self, numbers: Collection[int]) -> None:
+        self.files.synced(numbers)
+
+
+def _refuse() -> None:
+    raise errors.Stale("these numbers belong to an earlier connection")

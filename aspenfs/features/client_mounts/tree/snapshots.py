@@ -1,0 +1,49 @@
+"""The tree .snapshots of a client mount. Its member shows it the snapshots of the export's paths."""
+
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import SNAPSHOTS_PATH
+from aspenfs.features.client_mounts.tree.inodes import ROOT
+from aspenfs.features.client_mounts.tree.tree import RemoteTree
+from aspenfs.vfs.tree import Attr
+
+
+class RemoteSnapshots(RemoteTree):
+    """In a mount of a subtree, a snapshot's name leads straight to that subtree within the snapshot."""
+
+    _subtree: Sequence[bytes] = ()
+
+    def show_subtree(self, subtree: Sequence[bytes]) -> None:
+        self._subtree = subtree
+
+    async def top_of(self, ino: int) -> Attr:
+        top = await self.lookup(ROOT, SNAPSHOTS_PATH.names[0])
+        if self._subtree:
+            await self.before_listing(top.ino)
+            if self._subtree[0] == b"secrets" or not self.list_names(top.ino, None, 1)[0]:
+                raise errors.NotFound(self.name)
+        return top
+
+    def _leads_to_subtree(self, ino: int) -> bool:
+        return bool(self._subtree) and ino not in self._inodes.stems and self._inodes.find(ino).parent == ROOT
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        attr = await super().lookup(parent, name)
+        if self._leads_to_subtree(parent) and stat.S_ISDIR(attr.mode):
+            for part in self._subtree:
+                attr = await super().lookup(attr.ino, part)
+                if not stat.S_ISDIR(attr.mode):
+                    raise errors.NotFound(name)
+        return attr
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        if not self._leads_to_subtree(ino):
+            return await super().lookup_all(ino, names)
+        found = dict[bytes, Attr]()
+        for name in names:
+            with suppress(errors.NotFound, errors.AccessDenied):
+                found[name] = await self.lookup(ino, name)
+        return [found.get(name) for name in names]

@@ -1,0 +1,504 @@
+"""A tree of a client mount: it relays each operation to a member, which runs its barrier and its checks.
+
+It answers by itself only for the stems, and from attributes that came with an earlier answer and have not
+been invalidated since. Open files are in `files.py`.
+"""
+
+import os
+import stat
+from bisect import bisect_left
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, TREES, ExportPath
+from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, XATTR_PREFIX
+from aspenfs.features.client_mounts.tree.files import RemoteDirectory, RemoteFile
+from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.features.client_mounts.tree.remote import LISTED_NAMES_MAX, RemoteExport
+from aspenfs.features.client_mounts.tree.values import RemoteKey, RemoteSecret
+from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT
+from aspenfs.vfs.listings import place_of
+from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.values.files import O_DRAFT
+
+_LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
+_SECRET_ATTR_S: Final = 0.05  # as on a member: no notice tells of a secret's change
+_TIME_MAX: Final = (1 << 63) - 1
+_NAMESPACES: Final = (XATTR_PREFIX, b"trusted.", b"security.", b"system.")  # of xattr(7)
+_VALUES: Final[Mapping[int, type[RemoteFile]]] = {KV: RemoteKey, SECRETS: RemoteSecret}
+
+
+class RemoteTree(Tree):
+    """One of the trees files/, kv/ and secrets/, as far as the export has it. It is its own `ReadGate`."""
+
+    root = ROOT
+    is_remote = writable = keeps_numbers = True
+    entry_timeout_s = attr_timeout_s = SHARED_TIMEOUT_S
+
+    def __init__(self, index: int, remote: RemoteExport, now_ns: int, mount: Mount) -> None:
+        self.name, self.checks_paths, self.read_gate = TREES[index], index != SECRETS, self
+        self._remote, self._link, self._files, self._mount = remote, remote.link, remote.files, mount
+        self._inodes = RemoteInodes(index, mount)
+        self.has_values, self.has_keys = index in _VALUES, index == KV
+        self._file_type = _VALUES.get(index, RemoteFile)
+        self._stem = Attr(ROOT, stat.S_IFDIR | 0o555, 2, 0, 0, 0, 0, 0, now_ns, now_ns, now_ns)
+        self._is_strict = remote.filesystem.coherence.mode == STRICT
+        remote.add(self, self._inodes)
+
+    def _call(self, name: str, *arguments: Any, **settings: Any) -> Any:
+        return self._link.run_call(RemoteCall(name, arguments, **settings))
+
+    # --- cached attributes ---
+
+    def _left_s(self, inode: RemoteInode) -> float:
+        """Returns for how long an inode's cached attributes stay valid."""
+        if inode.attr is None or self._is_strict:
+            return 0.0
+        is_secret = self._inodes.tree == SECRETS and not stat.S_ISDIR(inode.attr.mode)
+        return max(
+            0.0, inode.attr_at_s + (_SECRET_ATTR_S if is_secret else SHARED_TIMEOUT_S) - self._link.now_s()
+        )
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        inode = self._inodes.by_ino.get(ino)
+        if inode is None or self._is_strict:
+            return None
+        is_cached = self.checks_paths or (inode.attr is not None and stat.S_ISDIR(inode.attr.mode))
+        return SHARED_TIMEOUT_S if is_cached else 0.0, self._left_s(inode)
+
+    def _entry(self, call: RemoteCall, parent: int = 0) -> Attr:
+        """Returns the newest attributes of the first entry of an answer."""
+        inode, attr = call.entries[0]
+        inode.parent = parent or inode.parent
+        newest: Attr = inode.attr or attr
+        return newest
+
+    # --- reading ---
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        name = _checked(name)
+        if (stem := self._inodes.stems.get(parent)) is None:
+            return self._entry(
+                await self._remote.call_by_path("lookup", self._inodes.find(parent), name), parent
+            )
+        if (below := stem.get(name)) is None:
+            raise errors.NotFound(name)
+        if isinstance(below, ExportPath):
+            return self._entry(await self._call("getattr", (0, below.id)), parent)
+        return self._stem._replace(ino=below)
+
+    async def getattr(self, ino: int) -> Attr:
+        if ino in self._inodes.stems:
+            return self._stem._replace(ino=ino)
+        inode = self._inodes.find(ino)
+        if inode.attr is not None and self._left_s(inode):
+            return inode.attr
+        try:
+            call = await self._call("getattr", inode)
+        except errors.NotFound:
+            if inode in self._files.by_inode and self.checks_paths:
+                raise errors.Stale("this file was removed before another member could open it") from None
+            raise
+        return self._entry(call)._replace(ino=ino)
+
+    def birth_time_ns(self, ino: int) -> int:
+        return inode.birth_ns if (inode := self._inodes.by_ino.get(ino)) else 0
+
+    def parent_of(self, ino: int) -> int:
+        inodes = self._inodes
+        parent = inodes.by_ino[ino].parent if ino in inodes.by_ino else inodes.stem_parents.get(ino, ino)
+        return parent if parent in inodes.stems or self._mount.knows(parent) else ino
+
+    async def readlink(self, ino: int) -> bytes:
+        return bytes((await self._call("readlink", self._inodes.find(ino))).result)
+
+    async def statfs(self) -> Usage:
+        return await self.statfs_at(0, self)
+
+    async def statfs_at(self, ino: int, whole: Tree) -> Usage:
+        """Without a member it returns the last figures, since umount(8) and df(1) must not wait."""
+        inode = None if ino in self._inodes.stems else self._inodes.by_ino.get(ino)
+        if self._link.is_responsive:
+            with suppress(errors.AspenError):
+                self._remote.usage = Usage(*(await self._call("statfs", inode, check=_not_repeated)).result)
+        return self._remote.usage
+
+    # --- listings ---
+
+    async def before_read(self, ino: int) -> None:
+        pass
+
+    async def before_lookup(self, parent: int, name: bytes) -> None:
+        pass
+
+    async def before_entries(self, parent: int, names: Collection[bytes]) -> None:
+        pass
+
+    async def before_listing(self, ino: int) -> None:
+        """Fetches the first page of a directory's names, unless the member confirms the cached ones."""
+        if ino in self._inodes.stems:
+            return
+        inode = self._inodes.find(ino)
+        listing = self._remote.listings.get(inode)
+        is_fresh = (
+            listing and not listing.is_outdated and self._link.now_s() - listing.at_s < SHARED_TIMEOUT_S / 2
+        )
+        version = listing.member_version if listing and is_fresh else None
+        await self._remote.call_by_path("listing", inode, version, None, done=partial(self._listed, inode))
+
+    def _listed(self, inode: RemoteInode, call: RemoteCall) -> None:
+        if call.result is None:
+            return
+        version, names, cursor, found = call.result
+        former, listing = self._remote.listings.get(inode), Listing(version, 0, self._link.now_s())
+        listing.names, listing.cursor = dict.fromkeys(names), cursor
+        if former is not None and cursor is None and former.names.keys() == listing.names.keys():
+            listing.version = former.version
+        else:
+            listing.version = self._remote.new_version()
+            if former is not None and not former.is_outdated and not self.checks_paths:
+                self._mount.invalidate_data(inode.ino)  # no notice has told the kernel
+        listing.is_outdated = call.order < inode.changed_by
+        self._keep(inode, listing)
+        if found is not None and not listing.is_outdated:
+            self._looked_up(inode, names, found, call)
+
+    def _keep(self, inode: RemoteInode, listing: Listing) -> None:
+        self._remote.listings.keep(inode, listing, min(len(listing.names) + 8, LISTED_NAMES_MAX))
+
+    def _looked_up(
+        self, inode: RemoteInode, names: Sequence[bytes], found: Sequence[bool], call: RemoteCall
+    ) -> None:
+        listing, entries = self._remote.listings.get(inode), iter(call.entries)
+        for name, exists in zip(names, found, strict=True):
+            if exists:
+                child = next(entries)[0]
+                child.parent = inode.ino
+                if listing is not None and name in listing.names and call.order >= inode.changed_by:
+                    listing.names[name] = child
+
+    def rewind_listing(self, ino: int) -> None:
+        inode = self._inodes.by_ino.get(ino)
+        if inode is not None and (listing := self._remote.listings.get(inode)) and listing.is_outdated:
+            self._remote.listings.drop(inode)
+
+    async def prepare_listing(self, ino: int) -> None:
+        if ino in self._inodes.stems:
+            return
+        inode, listings = self._inodes.find(ino), self._remote.listings
+        while (listing := listings.get(inode)) is None:
+            await self.before_listing(ino)
+        while (cursor := listing.cursor) is not None:
+            try:
+                page = await self._call("listing", inode, None, cursor)
+            except errors.Conflict:  # another reader has taken the page, or the connection is a new one
+                page = await self._call("listing", inode, None, None) if listing.cursor == cursor else None
+            if page is not None and listing.cursor == cursor:
+                _, names, listing.cursor, _ = page.result
+                listing.names.update(dict.fromkeys(names))
+                listing.in_order = []
+                self._keep(inode, listing)
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        if behind is None:
+            stem = self._inodes.stems.get(ino)
+            listing = self._remote.listings.get(self._inodes.find(ino)) if stem is None else None
+            if stem is None and listing is None:
+                raise errors.Stale("this listing was not prepared")
+            behind = list(listing.names if listing else stem or ()), 0
+        names, start = behind
+        return names[start : start + limit], (names, start + limit) if start + limit < len(names) else None
+
+    def listing_version(self, ino: int) -> int | None:
+        inode = self._inodes.by_ino.get(ino)
+        listing = None if inode is None or ino in self._inodes.stems else self._remote.listings.get(inode)
+        return None if listing is None else listing.version
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        if ino in self._inodes.stems:
+            return await super().lookup_all(ino, names)
+        inode, found = self._inodes.find(ino), dict[bytes, Attr | None]()
+        listing, oldest_s = self._remote.listings.get(inode), self._link.now_s() - _LISTED_S
+        for name in names if listing and not self._is_strict else ():
+            if listing and (child := listing.names.get(name)) and child.attr and child.attr_at_s > oldest_s:
+                found[name] = child.attr
+        while missing := [name for name in names if name not in found][:ENTRIES_MAX]:
+            wanted = list(dict.fromkeys([*missing, *_following(listing, missing[-1])]))[:ENTRIES_MAX]
+
+            def done(call: RemoteCall, wanted: Sequence[bytes] = wanted) -> None:
+                if call.error is None:
+                    self._looked_up(inode, wanted, call.result, call)
+
+            call = await self._call("lookup_all", inode, wanted, done=done)
+            entries = iter(call.entries)
+            for name, exists in zip(wanted, call.result, strict=True):
+                child, attr = next(entries) if exists else (None, None)
+                found[name] = (child and child.attr) or attr
+        return [found[name] for name in names]
+
+    # --- changing ---
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        inode, export, (uid, gid) = self._inodes.find(ino), self._remote.export, self._remote.owner
+        times = [time and max(-_TIME_MAX - 1, min(time, _TIME_MAX)) for time in wanted[4:]]
+        owners = (
+            export.uid if wanted.uid == uid else wanted.uid,
+            export.gid if wanted.gid == gid else wanted.gid,
+        )
+        check = None if wanted.size is None else partial(self._files.check_forfeited, inode)
+        if check is not None:
+            check()
+
+        def done(call: RemoteCall) -> None:
+            self._remote.changing(call, inode)
+            if wanted.size is not None:
+                self._files.data_changed(inode)
+
+        fields = wanted.mode, *owners, wanted.size, *times
+        call = await self._remote.call_by_path("setattr", inode, fields, check=check, done=done)
+        return self._entry(call)._replace(ino=ino)
+
+    async def _change_name(
+        self, method: str, parent: int, name: bytes, *arguments: Any, source: RemoteInode | None = None
+    ) -> RemoteCall:
+        """Runs a call that makes or removes the name `name`. `source` is the inode that it links."""
+        directory = self._inodes.find(parent)
+        done = partial(self._names_changed, [(directory, name)], [source, self._child(parent, name)])
+        before = () if source is None else (source,)
+        return await self._remote.call_by_path(
+            method, *before, directory, _checked(name), *arguments, is_repeatable=False, done=done
+        )
+
+    def _child(self, parent: int, name: bytes) -> RemoteInode | None:
+        """Returns the inode that the kernel has last been given for a name, if that is recorded."""
+        filesystem = self._remote.filesystem
+        inode = filesystem.paths.entry_of((self._mount.inode_of(parent), name))
+        return None if inode is None else self._inodes.by_ino.get(filesystem.inodes.locate(inode)[1])
+
+    def _names_changed(
+        self,
+        names: Sequence[tuple[RemoteInode, bytes]],
+        inodes: Sequence[RemoteInode | None],
+        call: RemoteCall,
+    ) -> None:
+        self._remote.changing(call, *inodes, *(directory for directory, _ in names))
+        for directory, name in names:
+            self._remote.name_changed(directory, name)
+
+    async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
+        return self._entry(await self._change_name("mknod", parent, name, mode), parent)
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
+        return self._entry(await self._change_name("mkdir", parent, name, mode & 0o7777), parent)
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
+        return self._entry(await self._change_name("symlink", parent, name, target), parent)
+
+    async def link(self, ino: int, parent: int, name: bytes) -> Attr:
+        self._files.before_link(self._inodes.find(ino))
+        return self._entry(await self._change_name("link", parent, name, source=self._inodes.find(ino)))
+
+    async def unlink(self, parent: int, name: bytes) -> None:
+        await self._change_name("unlink", parent, name)
+
+    async def rmdir(self, parent: int, name: bytes) -> None:
+        await self._change_name("rmdir", parent, name)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        source, target = self._inodes.find(parent), self._inodes.find(new_parent)
+        moved, replaced = self._child(parent, name), self._child(new_parent, new_name)
+        if moved is not None:
+            self._files.before_link(moved)
+        done = partial(self._names_changed, [(source, name), (target, new_name)], [moved, replaced])
+        arguments = source, _checked(name), target, _checked(new_name), flags
+        await self._remote.call_by_path("rename", *arguments, is_repeatable=False, done=done)
+        if moved is not None:
+            moved.parent = new_parent
+        if replaced is not None and flags & RENAME_EXCHANGE:
+            replaced.parent = parent
+
+    # --- opening ---
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        file = await self._open(ino, flags)
+        if isinstance(file, RemoteSecret) and not flags & os.O_ACCMODE:
+            try:
+                await file.load()  # a large one takes a second call
+            except errors.AspenError as error:
+                await file.release()
+                if not isinstance(error, errors.Lost):
+                    raise
+                return await self._open(ino, flags)  # the member has gone between the two
+        return file
+
+    def open_directory(self, ino: int, description: Any = None) -> OpenFile | None:
+        return RemoteDirectory(self._files, ino) if self._inodes.tree == FILES else None
+
+    async def _open(self, ino: int, flags: int) -> RemoteFile:
+        inode, opened = self._inodes.find(ino), list[RemoteFile]()
+        check = partial(self._files.check_forfeited, inode) if flags & os.O_TRUNC else None
+        if check is not None:
+            check()
+        wants_content = self.has_keys or not (inode.has_pages or self._is_strict)
+        arguments = inode, self._files.new_number(), flags, wants_content
+
+        def done(call: RemoteCall) -> None:
+            if flags & os.O_TRUNC:
+                self._remote.changing(call, inode)
+                self._files.data_changed(inode)
+            if call.error is None:
+                opened.append(self._opened(call, inode, arguments[1], flags))
+                if flags & os.O_TRUNC and flags & os.O_ACCMODE and not flags & O_DRAFT:
+                    opened[0].opened_changed(call.order)
+
+        await self._remote.call_by_path("open", *arguments, check=check, done=done)
+        return opened[0]
+
+    def _opened(self, call: RemoteCall, inode: RemoteInode, number: int, flags: int) -> RemoteFile:
+        file = self._file_type(self._files, inode, number, flags)
+        if isinstance(file, RemoteKey) and flags & O_DRAFT:
+            file.checked_at_s = self._link.now_s()
+        elif isinstance(file, RemoteSecret) and call.entries and not flags & os.O_TRUNC:
+            file.size = call.entries[0][1].size
+        if isinstance(file, RemoteKey) and call.entries:  # with another origin, no content comes along
+            file.origin = call.entries[0][1].mtime_ns
+        file.direct_io, file.keep_cache, file.needs_flush, content = call.result
+        if call.order >= inode.changed_by or not self.checks_paths:
+            file.content = content
+        self._files.add(file)
+        return file
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        return await self._create(parent, _checked(name), mode, flags, caller)
+
+    async def make_unnamed(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:
+        return await self._create(parent, None, mode, flags, caller)
+
+    async def _create(
+        self, parent: int, name: bytes | None, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        directory, number, opened = self._inodes.find(parent), self._files.new_number(), list[RemoteFile]()
+
+        def done(call: RemoteCall) -> None:
+            if name is not None:
+                self._names_changed([(directory, name)], (), call)
+            if call.error is None:
+                inode = call.entries[0][0]
+                self._files.data_changed(inode)
+                opened.append(self._opened(call, inode, number, flags))
+                if flags & os.O_ACCMODE and not (flags & (os.O_EXCL | O_DRAFT) and self.checks_paths):
+                    opened[0].opened_changed(call.order)
+
+        arguments = directory, name, number, mode & 0o7777, flags
+        is_repeatable = name is None or not flags & os.O_EXCL  # it then opens what it has made
+        call = await self._remote.call_by_path("create", *arguments, is_repeatable=is_repeatable, done=done)
+        return self._entry(call, parent), opened[0]
+
+    # --- locks ---
+
+    async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
+        await self._files.lock(self._inodes.find(ino), wanted, waits=waits)
+        await self._mount.wait_invalidated(ino)
+
+    async def unlock(self, ino: int, owner: Lock) -> None:
+        await self._files.unlock(self._inodes.find(ino), owner)
+
+    def may_have_locks(self, ino: int) -> bool:
+        return (inode := self._inodes.by_ino.get(ino)) is not None and self._files.may_have_locks(inode)
+
+    async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        return await self._files.test_lock(self._inodes.find(ino), wanted)
+
+    def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
+        inode = self._inodes.by_ino.get(ino)
+        return None if inode is None else self._files.release_locks(inode, owner, handle)
+
+    # --- extended attributes ---
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes:
+        if not name.startswith(_NAMESPACES):
+            raise errors.NotSupported(f"no extended attribute begins like {name!r}")
+        if not name.startswith(XATTR_PREFIX) or ino in self._inodes.stems:  # the kernel asks at each write
+            raise errors.NoAttribute(name)
+        return bytes((await self._call("getxattr", self._inodes.find(ino), name)).result)
+
+    async def listxattr(self, ino: int) -> Sequence[bytes]:
+        if ino in self._inodes.stems:
+            return ()
+        return tuple((await self._call("listxattr", self._inodes.find(ino))).result)
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
+        await self._change_xattr("setxattr", ino, name, value)
+
+    async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
+        await self._change_xattr("removexattr", ino, name)
+
+    async def _change_xattr(self, method: str, ino: int, name: bytes, *value: bytes) -> None:
+        if not name.startswith(XATTR_PREFIX):  # cp -a and rsync pass over this error
+            raise errors.NotSupported("a client has only user.* attributes")
+        inode = self._inodes.find(ino)
+        done = lambda call: self._remote.changing(call, inode)  # noqa: E731
+        await self._call(method, inode, name, *value, is_repeatable=bool(value), done=done)
+
+    # --- takeover and lifecycle ---
+
+    def describe(self, ino: int) -> Any:
+        inode = self._inodes.by_ino.get(ino)
+        return None if inode is None else (inode.ticket, inode.parent)
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        self._inodes.adopt(described, last_ino)
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        fields = description if isinstance(description, dict) else {"file": description, "size": 0}
+        inode, after_crash = self._inodes.find(ino), self._remote.after_crash
+        file = self._file_type.reopen(self._files, inode, fields["file"], after_crash=after_crash)
+        if isinstance(file, RemoteSecret):
+            file.size, file.content = fields["size"], fields.get("content")
+        return file
+
+    async def sync(self) -> None:
+        if self.checks_paths:
+            await self._call("sync")
+
+    def forgotten(self, ino: int) -> None:
+        self._inodes.unused.setdefault(ino, self._link.now_s())
+
+
+def _checked(name: bytes) -> bytes:
+    if len(name) > NAME_BYTES_MAX:
+        raise errors.NameTooLong(name)
+    return name
+
+
+def _not_repeated() -> None:
+    raise errors.NoQuorum("the member is gone")
+
+
+def _following(listing: Listing | None, name: bytes) -> list[bytes]:
+    """Returns the names that the kernel will ask for after `name`, to fetch them in the same call."""
+    if listing is None:
+        return []
+    if not listing.in_order:
+        listing.in_order = sorted((place_of(one), one) for one in listing.names)
+    start = bisect_left(listing.in_order, (place_of(name), name))
+    return [one for _, one in listing.in_order[start : start + ENTRIES_MAX]]

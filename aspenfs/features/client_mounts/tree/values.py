@@ -1,0 +1,130 @@
+"""The open keys and secrets of a client, as whole values (`vfs/values/`).
+
+The draft of a key is on the client, so it outlasts its member. That of a secret is on the member, and the
+client only decides when it is stored.
+"""
+
+import os
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX
+from aspenfs.features.client_mounts.tree.files import RemoteFile
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.vfs.tree import SetAttr
+from aspenfs.vfs.values.files import KeyFile, Value, ValueFile
+
+_CHECKED_S: Final = 0.1  # for which a member's answer shows that it can store
+
+
+class RemoteValue(RemoteFile, ValueFile):
+    @property
+    def label(self) -> str:
+        return f" inode={self.inode.table.mount.inode_of(self.inode.ino)}"
+
+    async def _resize(self, size: int) -> None:
+        await self._run_change(self._change("setattr", (self.inode, tuple(SetAttr(size=size)))))
+
+
+class RemoteKey(RemoteValue, KeyFile):
+    """A member of release 0.3.0 has no calls for whole values, and empties a key before it is written."""
+
+    checked_at_s = float("-inf")
+    _is_edit, origin = False, 0  # of `content`
+
+    def _check_member(self) -> None:
+        if not self._link.has_values:
+            raise errors.UpgradeNeeded("this member has no whole values")
+
+    async def load(self) -> Value:
+        if self.content is not None:
+            return Value(self.content, self._is_edit, self.origin)
+
+        def done(call: RemoteCall) -> None:
+            if call.error is None:
+                call.result = Value(*call.result) if call.name == "load" else Value(call.result)
+                if call.order >= self.inode.changed_by and self.number in self._files.by_number:
+                    self.content, self._is_edit, self.origin = call.result
+                    self._files.count_content(self)
+
+        try:
+            self._check_member()
+            value: Value = (await self.call("load", check=self._check_member, done=done)).result
+        except errors.UpgradeNeeded:
+            value = (await self.call("read", 0, DATA_BYTES_MAX, done=done)).result
+        return value
+
+    async def check_write(self) -> None:
+        self._raise_late_error()
+        if self._link.now_s() - self.checked_at_s > _CHECKED_S:
+            with suppress(errors.UpgradeNeeded):
+                self._check_member()
+                await self.call("check_write", check=self._check_member)
+            self.checked_at_s = self._link.now_s()
+
+    async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
+        def check() -> None:
+            self.check_locks()
+            self._check_member()
+
+        def done(call: RemoteCall) -> None:
+            self.inode.changed_by = max(self.inode.changed_by, call.order)
+            self._files.data_changed(self.inode)
+
+        try:
+            check()
+            await self.call("replace", content, unless_since_ns, check=check, done=done)
+        except errors.UpgradeNeeded:
+            _, attr = (await self._run(RemoteCall("getattr", (self.inode,)))).entries[0]
+            if attr.size and unless_since_ns in (None, attr.mtime_ns):
+                await self._resize(0)
+            if content:
+                self.appends = False
+                await self.write(0, content)
+
+
+class RemoteSecret(RemoteValue):
+    """Implements `Draft`. `size` is that of its copy at the member."""
+
+    size = 0
+    _is_discarded = False
+
+    @property
+    def draft_size(self) -> int | None:
+        is_changed = self.changed_by > self.synced_by or self.late_error is not None
+        return self.size if is_changed and not self._is_discarded else None
+
+    def describe_privately(self) -> dict[str, Any]:
+        return {"file": self.describe(), "size": self.size, "content": self.content}
+
+    async def load(self) -> Value:
+        self.content = await self.read(0, DATA_BYTES_MAX)
+        return Value(self.content)
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        written = await super().write(offset, data, mapped)
+        self.size = self.size + written if self.appends else max(self.size, offset + written)
+        return written
+
+    async def truncate(self, size: int) -> None:
+        await self.call("seek", 0, os.SEEK_DATA)  # without this handle, the member would store a version
+        await self._resize(size)
+        self.size, self._is_discarded = size, False
+
+    async def commit(self) -> None:
+        await self.sync(False)
+
+    def discard(self) -> None:
+        self._is_discarded = True
+
+    async def flush(self, thread: int = 0) -> None:
+        if self._opener:  # only release 0.3.0 has recorded one
+            await super().flush(thread)
+
+    async def release(self) -> None:
+        if self._is_discarded:
+            self.end = self.end or errors.Lost("this secret was not written to its end")
+        await super().release()

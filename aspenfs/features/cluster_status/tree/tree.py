@@ -1,0 +1,401 @@
+"""The tree `cluster/`: the cluster's status as text files, read like /proc.
+
+A file is rendered from one call of `status` when it is opened: two reads of one open file agree, two opens
+may not. stat(2) reports the size of the last rendering, which is a second old at most, because sendfile(2)
+and copying programs read no further than that size. An open file whose content has only grown continues, so
+`tail -f` follows events. Reads bypass the page cache.
+
+`status` returns a mapping of plain values (str, int, float, bool, None, lists and mappings of them). The
+files use these keys, all of which may be missing:
+
+    health      {"ok": bool, "cause": str, "advice": str}
+    leader      name of the leading node
+    members     list of {"name", "address", "state", …}
+    events      list of {"time", "text"}, oldest first
+    revision    newest revision applied on this node
+    metrics     {name: number, or {"help": str, "type": str, "labels": {name: str}, "value": number}}
+"""
+
+import json
+import os
+import stat
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from aspenfs import errors
+from aspenfs.events.core.stream import EventStream
+from aspenfs.features.cluster_status.tree.stream_file import open_stream
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree
+
+Status = Mapping[str, Any]
+ROOT: Final = 1
+SUBDIRECTORY: Final = 1 << 20  # the inode of a `Subdirectory`; those of its files follow
+
+
+def as_json(status: Status) -> str:
+    return json.dumps(status, indent=2, sort_keys=True, default=str) + "\n"
+
+
+def as_text(status: Status) -> str:
+    """Renders the status for people: one `name: value` on each line, with lists and mappings indented below
+    their name.
+    """
+    return "".join(
+        line + "\n"
+        for name, value in status.items()
+        if name not in ("events", "metrics")
+        for line in _lines(name, value, "")
+    )
+
+
+def _lines(name: str, value: object, indent: str) -> list[str]:
+    if isinstance(value, Mapping) and value:
+        below = [line for key, item in value.items() for line in _lines(str(key), item, indent + "  ")]
+        return [f"{indent}{name}:", *below]
+    if isinstance(value, Sequence) and not isinstance(value, str) and value:
+        lines = [f"{indent}{name}:"]
+        for item in value:
+            row = (
+                ", ".join(f"{key} {_word(cell)}" for key, cell in item.items())
+                if isinstance(item, Mapping)
+                else _word(item)
+            )
+            lines.append(f"{indent}  {row}")
+        return lines
+    return [f"{indent}{name}: {_word(value)}"]
+
+
+def _word(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if value is None or value in ("", [], {}):
+        return "-"
+    return " ".join(map(str, value)) if isinstance(value, list) else str(value)
+
+
+def members(status: Status) -> str:
+    """Renders the cluster's members as a table, one on each line."""
+    return as_table(status.get("members") or [])
+
+
+def as_table(rows: Sequence[Mapping[str, Any]]) -> str:
+    """Renders rows as a text table, with the columns aligned under their names."""
+    if not rows:
+        return ""
+    names = list(dict.fromkeys(name for row in rows for name in row))
+    table = [names, *([_word(row.get(name)) for name in names] for row in rows)]
+    widths = [max(len(cells[column]) for cells in table) for column in range(len(names))]
+    return "".join(
+        "  ".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip() + "\n"
+        for cells in table
+    )
+
+
+def health(status: Status) -> str:
+    """Renders the file `health`: `ok`, `not ok` or `unknown` on the first line, then any cause and advice."""
+    told: Mapping[str, Any] = status.get("health") or {}
+    if told.get("ok"):
+        return "ok\n"
+    lines = ["not ok" if told else "unknown"]
+    lines += [f"{name}: {told[name]}" for name in ("cause", "advice") if told.get(name)]
+    return "\n".join(lines) + "\n"
+
+
+def leader(status: Status) -> str:
+    return f"{_word(status.get('leader'))}\n"
+
+
+def revision(status: Status) -> str:
+    return f"{status.get('revision', 0)}\n"
+
+
+def metrics(status: Status) -> str:
+    """Renders the metrics in the Prometheus text exposition format, version 0.0.4. A metric's name may end in
+    labels.
+    """
+    lines, family = [], ""
+    for name, metric in (status.get("metrics") or {}).items():
+        labels = ""
+        if isinstance(metric, Mapping):
+            if (plain := name.partition("{")[0]) != family:
+                if metric.get("help"):
+                    lines.append(f"# HELP {plain} {_escaped(metric['help'], quotes=False)}")
+                lines.append(f"# TYPE {plain} {metric.get('type', 'untyped')}")
+            family = plain
+            if metric.get("labels"):
+                told = (f'{label}="{_escaped(value)}"' for label, value in metric["labels"].items())
+                labels = f"{{{','.join(told)}}}"
+            metric = metric["value"]
+        lines.append(f"{name}{labels} {float(metric) if isinstance(metric, bool) else metric}")
+    return "".join(line + "\n" for line in lines)
+
+
+def _escaped(value: object, *, quotes: bool = True) -> str:
+    text = str(value).replace("\\", "\\\\").replace("\n", "\\n")
+    return text.replace('"', '\\"') if quotes else text
+
+
+def events(status: Status) -> str:
+    """Renders recent events, each on a line with its time, the newest last."""
+    return "".join(f"{event['time']}  {event['text']}\n" for event in status.get("events") or [])
+
+
+LOCKS: Final = b"locks"  # not taken from the status: there may be thousands
+METRICS: Final = b"metrics"  # likewise
+# A new file goes at the end: a successor of a later release must give each inode number the same meaning.
+FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
+    b"events": events,
+    b"health": health,
+    b"leader": leader,
+    LOCKS: lambda status: as_table(status.get("locks") or []),
+    b"members": members,
+    METRICS: metrics,
+    b"revision": revision,
+    b"status": as_text,
+    b"status.json": as_json,
+}
+_NAMES: Final = tuple(FILES)
+STREAM: Final = b"stream"  # not listed: `grep -r` and `cp -r` would never get to its end
+_STREAM_INO: Final = SUBDIRECTORY - 1
+_LOCKS_INO: Final = ROOT + 1 + _NAMES.index(LOCKS)
+
+
+_KEPT_NS: Final = 1_000_000_000
+
+
+class _RenderedFile(NamedTuple):
+    """The cached content of a status file, with wall-clock times."""
+
+    content: bytes
+    changed_ns: int  # when the content last differed from the previous rendering
+    made_ns: int
+
+
+class Subdirectory(Protocol):
+    """A flat, writable directory that another feature shows in cluster/. The calls are those of `Tree`."""
+
+    async def refresh(self) -> None: ...
+    def names(self) -> Sequence[bytes]: ...
+    async def lookup(self, name: bytes) -> Attr: ...
+    def getattr(self, ino: int) -> Attr: ...
+    def open(self, ino: int, flags: int, caller: Caller) -> OpenFile: ...
+    def create(self, name: bytes, flags: int, caller: Caller) -> tuple[Attr, OpenFile]: ...
+    def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr: ...
+    async def unlink(self, name: bytes, caller: Caller | None) -> None: ...
+    async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None: ...
+    def forgotten(self, ino: int) -> None: ...
+    def describe(self, ino: int) -> Any: ...
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None: ...
+    def reopen(self, ino: int, description: Any) -> OpenFile: ...
+
+
+class ClusterTree(Tree):
+    """The tree of status files. Inode 1 is the root; the files follow in the order of FILES."""
+
+    name = "cluster"
+    root = ROOT
+    keeps_numbers = True
+    entry_timeout_s = 3600.0  # names never change; contents are never cached, and neither is their size
+    attr_timeout_s = 0.0
+    shows_store = False  # it is readable without a quorum, and reports that condition
+
+    def __init__(
+        self,
+        status: Callable[[], Status],
+        time_ns: Callable[[], int],
+        uid: int = 0,
+        gid: int = 0,
+        locks: Callable[[], Sequence[Mapping[str, Any]]] = tuple,
+        stream: EventStream | None = None,
+        metrics: Callable[[], Mapping[str, Any]] | None = None,
+        mount: Mount | None = None,
+        fetch_locks: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """Takes the functions that supply the files' data. `metrics`, if given, replaces the metrics in the
+        status. `fetch_locks` brings `locks` up to date with other nodes, before that file is opened.
+        """
+        self._fetch_locks = fetch_locks
+        self._stream, self._metrics, self.mount = stream, metrics, mount or Mount()
+        self.status, self.locks, self._time_ns = status, locks, time_ns
+        self._uid, self._gid = uid, gid
+        self._began_ns = time_ns()
+        self._made: dict[int, _RenderedFile] = {}
+        self._child: Subdirectory | None = None
+        self._child_name = b""
+
+    def attach(self, name: bytes, child: Subdirectory) -> None:
+        """Adds the one subdirectory. Call it before the tree is served.
+
+        It can be entered but is not listed: everybody may read all that is listed, and `cat cluster/*` or
+        `grep -r` must not fail.
+        """
+        assert self._child is None
+        self._child_name, self._child = name, child
+
+    def _child_of(self, ino: int) -> Subdirectory | None:
+        return self._child if ino >= SUBDIRECTORY else None
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        return (0.0, 0.0) if ino > SUBDIRECTORY else None
+
+    def parent_of(self, ino: int) -> int:
+        return ROOT
+
+    @property
+    def stream(self) -> EventStream:
+        if self._stream is None:
+            raise errors.NotFound(STREAM)
+        return self._stream
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        if parent == SUBDIRECTORY and self._child is not None:
+            return await self._child.lookup(name)
+        if parent != ROOT:
+            raise errors.NotADirectory(parent)
+        if name == self._child_name:
+            return await self.getattr(SUBDIRECTORY)
+        if name == STREAM:
+            return await self.getattr(_STREAM_INO)
+        if name not in FILES:
+            raise errors.NotFound(name)
+        return await self.getattr(ROOT + 1 + _NAMES.index(name))
+
+    async def getattr(self, ino: int) -> Attr:
+        if child := self._child_of(ino):
+            return child.getattr(ino)
+        if ino == ROOT:
+            times = (self._began_ns,) * 3
+            return Attr(ROOT, stat.S_IFDIR | 0o555, 2, self._uid, self._gid, 0, 0, 0, *times)
+        if ino == _STREAM_INO:
+            return Attr(ino, stat.S_IFREG | 0o400, 1, self._uid, self._gid, 0, 0, 0, *(self._began_ns,) * 3)
+        made = self.made(ino)
+        times = (made.changed_ns,) * 3
+        size = len(made.content)
+        return Attr(ino, stat.S_IFREG | 0o444, 1, self._uid, self._gid, 0, size, -(-size // 512), *times)
+
+    def made(self, ino: int, *, anew: bool = False) -> _RenderedFile:
+        """Returns a file's content, rendered within the last second, or with `anew` now. Raises Stale for an
+        unknown inode.
+        """
+        if not ROOT < ino <= ROOT + len(_NAMES):
+            raise errors.Stale(ino)
+        before, now_ns = self._made.get(ino), self._time_ns()
+        if before is not None and not anew and 0 <= now_ns - before.made_ns < _KEPT_NS:
+            return before
+        name = _NAMES[ino - ROOT - 1]
+        content = FILES[name](self._source(name)).encode()
+        same = before is not None and before.content == content
+        made = self._made[ino] = _RenderedFile(
+            content, before.changed_ns if before and same else now_ns, now_ns
+        )
+        return made
+
+    def _source(self, name: bytes) -> Status:
+        if name == METRICS and self._metrics is not None:
+            return {"metrics": self._metrics()}
+        return {"locks": self.locks()} if name == LOCKS else self.status()
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        if child := self._child_of(ino):
+            return child.open(ino, flags, caller)
+        if ino == ROOT:
+            raise errors.IsADirectory(ino)
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            raise errors.ReadOnly("read-only tree")  # for root, whom modes do not stop
+        if ino == _STREAM_INO:
+            if caller.uid not in (0, self._uid):  # -o uid= shows the kernel another owner
+                raise errors.AccessDenied("events name what only root and the daemon's user may see")
+            return await open_stream(self.stream)
+        if ino == _LOCKS_INO and self._fetch_locks is not None:
+            await self._fetch_locks()
+        told, content = self._made.get(ino), self.made(ino, anew=True).content
+        if told is not None and len(content) > len(told.content):
+            await self.mount.extend(ino, content)
+        return ClusterFile(self, ino, content)
+
+    async def prepare_listing(self, ino: int) -> None:
+        if child := self._child_of(ino):
+            await child.refresh()
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        if ino == SUBDIRECTORY and self._child is not None:
+            return self._child.names(), None
+        if ino != ROOT:
+            raise errors.NotADirectory(ino)
+        return _NAMES, None
+
+    def listing_version(self, ino: int) -> int | None:
+        return 0 if ino == ROOT else None
+
+    def forgotten(self, ino: int) -> None:
+        if child := self._child_of(ino):
+            child.forgotten(ino)
+
+    # --- takeover; an open stream is lost ---
+
+    def describe(self, ino: int) -> Any:
+        return child.describe(ino) if (child := self._child_of(ino)) else None
+
+    def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
+        if self._child is not None:
+            self._child.adopt(described, last_ino)
+
+    def reopen(self, ino: int, description: Any) -> OpenFile:
+        if child := self._child_of(ino):
+            return child.reopen(ino, description)
+        return ClusterFile(self, ino, *description)
+
+    # --- changes, which only the subdirectory accepts ---
+
+    def _writable(self, *inos: int) -> Subdirectory:
+        if (child := self._child_of(min(inos))) is None:
+            raise errors.ReadOnly("read-only tree")
+        return child
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        return self._writable(parent).create(name, flags, caller)
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        return self._writable(ino).setattr(ino, wanted, caller)
+
+    async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        await self._writable(parent).unlink(name, caller)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        await self._writable(parent, new_parent).rename(name, new_name, flags, caller)
+
+
+class ClusterFile(OpenFile):
+    direct_io = True  # the kernel would read no further than the size, which may be that of another open file
+    keep_cache = False
+
+    def __init__(self, tree: ClusterTree, ino: int, content: bytes, ended: bool = False) -> None:
+        self._tree, self._node, self._content = tree, ino, content
+        self._ended = ended  # it was read to its end
+
+    def describe(self) -> tuple[bytes, bool]:
+        return self._content, self._ended
+
+    async def read(self, offset: int, size: int) -> bytes:
+        if offset >= len(self._content) or (self._ended and not offset):
+            now = self._tree.made(self._node).content
+            # As in any file: a reader at the end gets what was appended, and one that rewinds gets the
+            # current content.
+            is_new = now != self._content and (not offset or now.startswith(self._content))
+            if is_new:
+                self._content = now
+            self._ended = offset >= len(self._content)
+            if is_new:
+                self._tree.mount.file_changed(self)
+        return self._content[offset : offset + size]

@@ -1,0 +1,126 @@
+"""Reads the rows of a store as they were at a snapshot (`snapshots.py`).
+
+A snapshot has the live row of a key if that has not changed since, and otherwise the first kept row that died
+after the snapshot, if it was born by then. Speculative writes are passed over, since they have kept no rows.
+"""
+
+from collections.abc import Collection, Iterator
+from itertools import islice
+from typing import Final, cast
+
+from aspenfs import errors
+from aspenfs.lru import Lru
+from aspenfs.state_machine.snapshots import NAMED, kept_bound, kept_key, split_kept_key
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Record
+
+Rows = list[tuple[bytes, Record]]
+Span = tuple[bytes, bytes]
+
+PAGE_ROWS: Final = 256
+_KEPT_ROWS: Final = 8  # of one page; more would be wasted on a key that each snapshot has another row of
+_FIRST_ROWS: Final = 4  # of a scan's first page: most scans end early
+_EMPTY_PAGES_MAX: Final = 32  # in a row: some 20 ms
+_GAPS_MAX: Final = 1024
+
+
+class Unfinished(Exception):
+    """A scan has passed many rows that the snapshot lacks. Let other tasks run, and repeat the call: it then
+    goes on where it has stopped.
+    """
+
+
+class AsOf:
+    """The reading half of the Store port, at the snapshot `name` that was taken at `revision`. Each read
+    raises Stale once the snapshot is deleted. With `pauses`, scans may raise Unfinished.
+    """
+
+    alone = True
+
+    def __init__(self, live: Store, name: bytes, revision: int, *, pauses: bool = False) -> None:
+        self.live, self.revision, self._key = live, revision, NAMED + name
+        self.node_id, self.level = live.node_id, live.level
+        self._checked_at = 0
+        self._gaps = Lru[Span, Span](_GAPS_MAX) if pauses else None  # a span -> the same without a first gap
+
+    @property
+    def as_store(self) -> Store:
+        """This reader, for code that takes a whole store but only reads."""
+        return cast(Store, self)
+
+    def check(self) -> int:
+        """Returns the live store's revision. Raises Stale if the snapshot is deleted."""
+        now = self.live.revision
+        if now != self._checked_at:
+            row = self.live.get(self._key)
+            if row is None or row.create_revision != self.revision:
+                raise errors.Stale("this snapshot was deleted")
+            self._checked_at = now
+        return now
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
+        return self.revision
+
+    def get(self, key: bytes) -> Record | None:
+        row = self.live.get(key, revision=self.check())
+        return row if row is not None and row[2] <= self.revision else self._kept(key)
+
+    def _kept(self, key: bytes) -> Record | None:
+        found = self.live.range(kept_key(key, self.revision + 1), kept_bound(key) + b"\0\1", limit=1)
+        return found[0][1] if found and found[0][1][2] <= self.revision else None
+
+    def page(self, span: Span, limit: int = PAGE_ROWS, *, reverse: bool = False) -> tuple[Rows, Span | None]:
+        """Reads a bounded part of the keys in `span`, which must have an end. Returns its rows, which may be
+        none, and the span that is left.
+        """
+        now, revision, (start, end) = self.check(), self.revision, span
+        if start >= end:
+            return [], None
+        rows: dict[bytes, Record] = {}
+        kept = self.live.range(kept_bound(start), kept_bound(end), limit=_KEPT_ROWS, reverse=reverse)
+        for stored, row in kept:
+            key, death = split_kept_key(stored)
+            if row[2] <= revision < death:
+                rows[key] = row
+        if len(kept) == _KEPT_ROWS:
+            if key not in rows and (other := self._kept(key)) is not None:
+                rows[key] = other
+            start, end = (key, end) if reverse else (start, key + b"\0")
+        live = self.live.range(start, end, limit=limit, revision=now, reverse=reverse)
+        if len(live) == limit:
+            start, end = (live[-1][0], end) if reverse else (start, live[-1][0] + b"\0")
+        found = [item for item in live if item[1][2] <= revision]
+        if rows:
+            found += [item for item in rows.items() if start <= item[0] < end]
+            found.sort(key=_key_of, reverse=reverse)
+        rest = (span[0], start) if reverse else (end, span[1])
+        return found, rest if rest[0] < rest[1] else None
+
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, first_rows: int = _FIRST_ROWS
+    ) -> Iterator[tuple[bytes, Record]]:
+        span: Span | None = start, end
+        limit, gaps = first_rows, self._gaps
+        while span is not None:
+            rows, gap, pages = Rows(), span, 0
+            if gaps is not None:
+                span = gaps.get(gap) or gap
+            while span is not None and not rows:
+                if gaps is not None and pages == _EMPTY_PAGES_MAX:
+                    gaps.keep(gap, span)
+                    raise Unfinished
+                rows, span = self.page(span, limit, reverse=reverse)
+                limit, pages = min(PAGE_ROWS, 4 * limit), pages + 1
+            if rows:  # so that a repeated scan meets the same gap, wherever its pages end
+                span = span and ((start, rows[-1][0]) if reverse else (rows[-1][0] + b"\0", end))
+            yield from rows
+
+    def range(
+        self, start: bytes, end: bytes, *, limit: int = 0, keys_only: bool = False, reverse: bool = False
+    ) -> Rows:
+        rows = self.scan(start, end, reverse=reverse, first_rows=min(limit or PAGE_ROWS, PAGE_ROWS))
+        return list(islice(rows, limit or None))
+
+
+def _key_of(item: tuple[bytes, Record]) -> bytes:
+    return item[0]

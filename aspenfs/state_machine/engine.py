@@ -1,0 +1,479 @@
+"""The part of the Store port that does not depend on where the log is kept.
+
+An engine works on top of the applied state. It assigns each command its index, evaluates it on the overlay,
+and shows the result to reads and observers. Watchers and waiters get it once it is committed. The engine's
+owner does all input and output: it writes the entry to the log between `prepare` and `accept`, calls
+`committed_to` when the entry is durable, writes `overlay.pending` to the applied state, and calls
+`overlay.evict`.
+
+All methods run in one thread. Only async methods suspend, so all others are atomic.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from heapq import heappop, heappush
+from itertools import islice
+
+from aspenfs import errors
+from aspenfs.limits import HANDOVER_TTL_MS, LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine import commands, history, journal, keys, leases, levels, snapshots
+from aspenfs.state_machine.apply import evaluate
+from aspenfs.state_machine.commands import TXN, Command
+from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX, HistorySize
+from aspenfs.state_machine.leases import Lease
+from aspenfs.state_machine.log_clock import LogClock
+from aspenfs.state_machine.overlay import Overlay
+from aspenfs.state_machine.speculative import writers
+from aspenfs.state_machine.state import Effect, Outcome, State, first
+from aspenfs.state_machine.types import Batch, Compare, Event, Operation, Record, prefix_end
+from aspenfs.state_machine.watch import Signal, Watcher, WatchHub
+
+Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
+Observer = Callable[[int, Sequence[Event], object], None]
+
+_new = tuple.__new__
+_NS_PER_MS = 1_000_000
+_NEVER = 1 << 63
+_CONCERNED_MAX = 256  # combinations of keyspaces whose observers are cached
+
+
+class Engine:
+    """One node's key-value store, without its log. `index` is that of the last entry applied to `base`."""
+
+    def __init__(
+        self,
+        base: State,
+        clock: Clock,
+        entropy: Entropy,
+        event_factory: Callable[[], Signal],
+        *,
+        index: int = 0,
+        observer_failed: Callable[[Exception], object] | None = None,
+    ) -> None:
+        """`observer_failed` receives any exception of an observer; the entry stays accepted.
+
+        Without it (in tests), `accept` raises the exception after it has called all observers.
+        """
+        self.overlay = Overlay(base)
+        self.visible = self.overlay  # what reads see; replaced by `show`
+        self._shown_lease = 0
+        self._shown_origin: object = None
+        self._clock, self._entropy, self._event_factory = clock, entropy, event_factory
+        self.log_clock = LogClock(clock, self.overlay)
+        self._observer_failed = observer_failed
+        self._last = index
+        self._uncommitted: deque[Batch] = deque()
+        self._hub = WatchHub(self.overlay, index, event_factory)
+        # Replaced, never changed in place: an observer may be added or ended during a notification.
+        self._observers: list[tuple[Observer, frozenset[bytes]]] = []
+        self._concerned: dict[frozenset[bytes], list[Observer]] = {}  # a cache, by an entry's keyspaces
+        self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
+        self._waited = 0
+        self._compacted_at = _NEVER  # index of a compaction not yet reported to watchers
+        self._closed: errors.AspenError | None = None
+        self.level = levels.FIRST  # in force, as local reads see it
+        self.level_changed: list[Callable[[], object]] = []
+        self._reload_caches()
+        self.observe(self._note_journal, (journal.KEYSPACE,))
+        self.observe(self._note_snapshots, (snapshots.KEYSPACE,))
+
+    # --- commands ---
+    def txn_command(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation] = (),
+        dedup: Dedup | None = None,
+    ) -> tuple[Command, bytes]:
+        """Builds and validates a transaction command. Returns it with its encoding.
+
+        Raises TxnTooLarge, NameTooLong, TooLarge or InvalidArgument.
+        """
+        command = _new(Command, (TXN, self._clock.time_ns(), dedup, (compares, then, else_)))
+        encoded = commands.encode(command)
+        commands.check_size(compares, then, else_, len(encoded))
+        if dedup is not None:
+            commands.check_dedup(dedup)
+        return command, encoded
+
+    def grant_command(self, ttl_ms: int, lease: int = 0) -> Command:
+        """Builds the command that grants a lease. If `lease` is 0, picks an unused id."""
+        while not lease:
+            lease = int.from_bytes(self._entropy.random_bytes(8), "big") >> 1
+            if leases.find(self.overlay, lease) is not None:
+                lease = 0
+        commands.check_lease(lease, ttl_ms)
+        return self._command(commands.LEASE_GRANT, lease, ttl_ms)
+
+    def epoch_command(self, node: int, position: int) -> Command:
+        """Builds the command that begins a new writer epoch for `node`."""
+        lease, _ = self.grant_command(LEASE_TTL_MS_MAX).body
+        return self._command(commands.EPOCH, node, lease, position)
+
+    def keepalive_command(self, lease: int) -> Command:
+        commands.check_natural(lease)
+        return self._command(commands.LEASE_KEEPALIVE, lease)
+
+    def revoke_command(self, lease: int) -> Command:
+        commands.check_natural(lease)
+        return self._command(commands.LEASE_REVOKE, lease)
+
+    def expire_command(self, *, is_alone: bool = True) -> Command | None:
+        """Builds the command that ends up to LEASE_EXPIRE_MAX expired leases; None if there are none. It is
+        cheap.
+        """
+        due = [lease for lease in self.expired_leases() if is_alone or not self._was_just_renewed(lease)]
+        return self._command(commands.LEASE_EXPIRE, *due[:LEASE_EXPIRE_MAX]) if due else None
+
+    def _was_just_renewed(self, lease: int) -> bool:
+        """Whether less than its TTL has passed since this node applied the renewal of a daemon's lease. A
+        node that has just started stamps an old log time, which another node's stamp then overtakes.
+        """
+        age_ms = (self._clock.monotonic_ns() - self._renewed_ns.get(lease, -_NEVER)) // _NS_PER_MS
+        is_young = age_ms < min(leases.require(self.overlay, lease).ttl_ms, HANDOVER_TTL_MS)
+        return is_young and not leases.is_of_user(self.overlay, lease)
+
+    def time_command(self) -> Command | None:
+        """Builds a command that records log time if a crash would otherwise extend a lease by much; else
+        None.
+
+        A single node calls it after `expire_command`. In a cluster, the sessions of mounts record log time
+        often.
+        """
+        now = self.log_clock.now_ns()
+        period_ns = max(LEASE_TIME_WRITE_MS * _NS_PER_MS, (self._expiry_ns - now) // 100)
+        is_due = self._expiry_ns != _NEVER and now - leases.log_time(self.overlay) >= period_ns
+        return self._command(commands.LEASE_EXPIRE) if is_due else None
+
+    def compact_command(self, revision: int) -> Command:
+        """Builds a command that compacts a bounded part of the history. Repeat it while its result is 1."""
+        commands.check_natural(revision)
+        return self._command(commands.COMPACT, revision)
+
+    def checkpoint_command(self) -> Command:
+        """Builds a command at whose index every node digests its state. It changes nothing, and returns that
+        index.
+        """
+        return self._command(commands.CHECKPOINT)
+
+    def level_command(self, level: int) -> Command:
+        """Builds the command that raises the feature level. All present and future members must support the
+        level.
+        """
+        commands.check_level(level)
+        return self._command(commands.LEVEL, level)
+
+    def compaction_due(self, bytes_max: int = HISTORY_BYTES_MAX, *, is_strict: bool = False) -> int | None:
+        """Returns the revision at which to compact the history now, or None. See `HistorySize.due`."""
+        return self._history.due(bytes_max, is_strict=is_strict)
+
+    def _command(self, kind: int, *body: int) -> Command:
+        return Command(kind, self.log_clock.now_ns(), None, body)
+
+    # --- changing ---
+    def prepare(self, command: Command) -> tuple[int, Outcome]:
+        """Evaluates `command` as the next entry, and returns its index and outcome. Changes nothing.
+
+        An outcome without effects need not be logged: the caller can just return or raise its result.
+        """
+        index = self._last + 1
+        outcome = evaluate(self.overlay, index, command)
+        if self._may_keep and self.level >= snapshots.LEVEL:
+            revisions = self._snapshots or snapshots.revisions_in(self.overlay)
+            outcome = snapshots.extended(self.overlay, index, outcome, revisions)
+        if self.may_journal and self.level >= journal.LEVEL:
+            outcome = journal.recorded(self.overlay, index, command, outcome)
+        return index, outcome
+
+    def accept(self, index: int, outcome: Outcome, origin: object = None) -> None:
+        """Stages the result of `prepare` and notifies observers. No other entry may have been
+        accepted since.
+        """
+        assert index == self._last + 1, f"entry {index} after {self._last}"
+        _, effects, events = outcome
+        self._last = index
+        if not effects:
+            return
+        self.overlay.stage(index, effects)
+        if len(effects) != len(events):
+            self._note(effects[len(events) :])
+        if events:
+            self._uncommitted.append(_new(Batch, (index, events)))
+            self._notify(index, events, origin)
+
+    def submit(self, command: Command, origin: object = None) -> tuple[int, Outcome]:
+        """Calls `prepare` and `accept`, for an entry that is in the log already or needs no log."""
+        index, outcome = self.prepare(command)
+        self.accept(index, outcome, self._shown_origin if self.is_shown(command) else origin)
+        return index, outcome
+
+    def show(self, ahead: Overlay, lease: int, origin: object, observer: Observer) -> Callable[[], None]:
+        """Makes reads see `ahead`, the speculative writes of the epoch `lease`. Returns a function that
+        undoes this.
+
+        `observer` runs before all other observers, to evict from `ahead`. Evaluation never sees `ahead`.
+        """
+        self.visible, self._shown_lease, self._shown_origin = ahead, lease, origin
+        end = self.observe(observer, (writers.PREFIX[:2],))
+        self._observers = [self._observers[-1], *self._observers[:-1]]
+
+        def hide() -> None:
+            self.visible, self._shown_lease = self.overlay, 0
+            end()
+
+        return hide
+
+    def is_shown(self, command: Command) -> bool:
+        """Whether `command` is a group whose effects local reads see already."""
+        return command.kind == commands.GROUP and command.body[1] == self._shown_lease
+
+    def committed_to(self, index: int) -> None:
+        """Marks all entries up to `index` as committed: publishes them to watchers, and wakes waiters."""
+        if index <= self._hub.committed:
+            return
+        assert index <= self._last, f"commit {index} beyond {self._last}"
+        uncommitted = self._uncommitted
+        batches = []
+        while uncommitted and uncommitted[0][0] <= index:
+            batches.append(uncommitted.popleft())
+        self._hub.publish(index, batches)
+        if index >= self._compacted_at:
+            self._compacted_at = _NEVER
+            self._hub.report_compaction()
+        self._wake_waiters(index)
+
+    def _wake_waiters(self, index: int) -> None:
+        waiters = self._waiters
+        while waiters and waiters[0][0] <= index:
+            heappop(waiters)[2].set()
+
+    def rebase(self, index: int) -> None:
+        """Continues on a replaced base state that includes entry `index`, which must not be below `revision`.
+
+        Empties the overlay. Waiters for revisions up to `index` return; watchers get Lagged and must watch
+        again. Observers are not called: the owner must make them reload the state.
+        """
+        assert index >= self._last, f"a state of entry {index} after {self._last}"
+        self.overlay.clear()
+        self._uncommitted.clear()
+        self._last = index
+        self._reload_caches()
+        self._hub.rebase(index)
+        self._wake_waiters(index)
+
+    def close(self, error: errors.AspenError) -> None:
+        """Fails all waiters and watchers, now and later, with `error`."""
+        self._closed = error
+        self._hub.close(error)
+        while self._waiters:
+            heappop(self._waiters)[2].set()
+
+    def _notify(self, index: int, events: Sequence[Event], origin: object) -> None:
+        failure = None
+        keyspaces = frozenset([event[0][:2] for event in events])
+        concerned = self._concerned.get(keyspaces)
+        if concerned is None:
+            concerned = [one for one, wanted in self._observers if not wanted or wanted & keyspaces]
+            if len(self._concerned) < _CONCERNED_MAX:
+                self._concerned[keyspaces] = concerned
+        for observer in concerned:
+            try:
+                observer(index, events, origin)
+            except Exception as error:  # the entry stands, and the other observers must get it
+                failure = error
+                if self._observer_failed is not None:
+                    self._observer_failed(error)
+        if failure is not None and self._observer_failed is None:
+            raise failure
+
+    def _reload_caches(self) -> None:
+        """Reloads every value that the engine caches from the state."""
+        self._history = HistorySize(self.overlay)
+        self._expiry_ns = 0  # no lease ends before; 0 = unknown
+        self._renewed_ns: dict[int, int] = {}  # by lease: when this node applied its last grant or renewal
+        self._note_level()
+        self._note_journal()
+        self._note_snapshots()
+
+    def _note_journal(self, *_: object) -> None:
+        """Caches whether the journal runs, so that evaluation reads no row for it while it does not."""
+        self.may_journal = True
+        with suppress(errors.Corrupt):  # then evaluation reads the row and reports the damage
+            self.may_journal = self.overlay.get(journal.HEAD) is not None
+
+    def _note_snapshots(self, *_: object) -> None:
+        """Caches the snapshots' revisions, and whether there is any snapshot or unfinished deletion."""
+        self._snapshots, self._may_keep = list[int](), True
+        with suppress(errors.Corrupt):  # then evaluation reads the rows and reports the damage
+            self._snapshots = snapshots.revisions_in(self.overlay)
+            deleted = first(self.overlay, snapshots.DELETED, prefix_end(snapshots.DELETED))
+            self._may_keep = bool(self._snapshots or deleted)
+
+    def _note(self, effects: Sequence[Effect]) -> None:
+        """Updates the caches from effects on internal keys, which follow the effects that have events."""
+        for key, record in effects:
+            kind = key[:2]
+            if kind == keys.CHANGED_AT:
+                self._history.note_revision(record)
+            elif kind == keys.VERSION_OF:
+                if record is not None:
+                    self._history.note_version(key, record)
+            elif kind == keys.LEASE:  # a renewal must not cost a walk through all leases
+                self._expiry_ns = min(self._expiry_ns, leases.deadline_of(record)) if record else 0
+                if record is None:
+                    self._renewed_ns.pop(int.from_bytes(key[2:]), None)
+                else:
+                    self._renewed_ns[int.from_bytes(key[2:])] = self._clock.monotonic_ns()
+            elif kind == keys.LOG_TIME:
+                self.log_clock.now_ns()  # makes the log clock continue from the new value
+            elif kind == keys.COMPACTED:
+                self._compacted_at = self._last
+            elif kind == keys.LEVEL:
+                self._note_level()
+
+    def _note_level(self) -> None:
+        level = levels.in_force(self.overlay)
+        if level != self.level:
+            self.level = level
+            for callback in self.level_changed:
+                callback()
+
+    # --- waiting ---
+    async def committed(self, revision: int | None = None) -> int:
+        """Waits until `revision` is committed. See `Store.committed`."""
+        self._check_open()
+        wanted = self._last if revision is None else revision
+        if wanted > self._hub.committed:
+            signal = self._event_factory()
+            self._waited += 1
+            heappush(self._waiters, (wanted, self._waited, signal))
+            await signal.wait()
+            if wanted > self._hub.committed:  # woken by `close`
+                self._check_open()
+        return self._hub.committed
+
+    def _check_open(self) -> None:
+        if self._closed is not None:
+            raise self._closed
+
+    # --- reading ---
+    @property
+    def revision(self) -> int:
+        return self._last
+
+    @property
+    def committed_revision(self) -> int:
+        return self._hub.committed
+
+    def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
+        if key < keys.USER_START:
+            return None
+        if revision is None:
+            return self.visible.get(key)
+        if not self._is_old(revision, key[:2] in keys.HISTORY_KEYSPACES):
+            return self.overlay.get(key)
+        return history.get_at(self.overlay, key, revision)
+
+    def range(
+        self,
+        start: bytes,
+        end: bytes,
+        *,
+        limit: int = 0,
+        revision: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+    ) -> list[tuple[bytes, Record]]:
+        start = max(start, keys.USER_START)
+        if limit < 0:
+            raise errors.InvalidArgument(f"limit {limit}")
+        if revision is not None and self._is_old(revision, keys.keyspace_with_history(start, end)):
+            items = history.items_at(self.overlay, start, end, revision, reverse=reverse)
+        elif end and start >= end:
+            return []
+        else:
+            items = (self.visible if revision is None else self.overlay).items(start, end, reverse=reverse)
+        rows = list(islice(items, limit) if limit else items)
+        if keys_only:
+            return [(key, Record(b"", *record[1:])) for key, record in rows]
+        return rows
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        start = max(start, keys.USER_START)
+        return iter(()) if end and start >= end else self.visible.items(start, end)
+
+    def _is_old(self, revision: int, kept: bool) -> bool:
+        """Whether a read at `revision` needs the history. `kept` is whether the keyspace has one.
+
+        Raises Compacted or FutureRevision if that revision cannot be read.
+        """
+        if revision == self._last:
+            return False
+        history.check_readable(self.overlay, revision, self._last)
+        if not kept:
+            raise errors.Compacted(self._last)
+        return True
+
+    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
+        """Starts a watch; see `Store.watch`. The watcher is registered, or an error raised, before this
+        returns.
+
+        Revision 0 precedes the first entry. A future revision is waited for. `aclose` ends the watch.
+        """
+        return self._hub.watch(start, end, from_revision)
+
+    def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
+        """Registers an observer; see `Store.observe`. An observer must not submit commands."""
+        entry = observer, frozenset(keyspaces)
+        self._observers = [*self._observers, entry]
+        self._concerned.clear()
+
+        def end() -> None:
+            self._observers = [one for one in self._observers if one is not entry]
+            self._concerned.clear()
+
+        return end
+
+    def leases(self) -> list[tuple[int, int, int]]:
+        """Returns (id, ttl_ms, remaining_ms) of every lease, ordered by id."""
+        return [(one.lease, one.ttl_ms, self.remaining_ms(one)) for one in leases.all_leases(self.overlay)]
+
+    def remaining_ms(self, lease: Lease) -> int:
+        return max(0, self._end_ns(lease) - self.log_clock.now_ns()) // _NS_PER_MS
+
+    def expired_leases(self) -> list[int]:
+        """Returns the ids of the leases whose deadline has passed."""
+        now = self.log_clock.now_ns()
+        if now < self._expiry_ns:
+            return []
+        due = []
+        self._expiry_ns = _NEVER
+        for lease in leases.all_leases(self.overlay):
+            end_ns = self._end_ns(lease)
+            if end_ns <= now:
+                due.append(lease.lease)
+            self._expiry_ns = min(self._expiry_ns, end_ns)
+        return due
+
+    def _end_ns(self, lease: Lease) -> int:
+        """Returns a lease's deadline. That of a user's lease is extended by the outages since its renewal."""
+        end_ns = self.log_clock.outages.prolonged(lease.renewed_ns, lease.deadline_ns)
+        is_prolonged = end_ns != lease.deadline_ns and leases.is_of_user(self.overlay, lease.lease)
+        return end_ns if is_prolonged else lease.deadline_ns
+
+    def forget_outages(self, since_ns: int) -> None:
+        """Drops the outages after `since_ns`: the cluster had a leader, although this node could not reach
+        it.
+        """
+        self.log_clock.outages.keep_between(0, since_ns)
+        self._expiry_ns = 0
+
+    def oldest_renewal_ns(self) -> int:
+        """Returns the earliest renewal time of all users' leases, or a time far in the future if there are
+        none.
+        """
+        state = self.overlay
+        of_users = (one for one in leases.all_leases(state) if leases.is_of_user(state, one.lease))
+        return min((lease.renewed_ns for lease in of_users), default=_NEVER)

@@ -1,0 +1,240 @@
+"""The history of keys (MVCC): old versions are stored when replaced, read by revision, and compacted away.
+
+When a key in a keyspace with history changes, its previous record is stored under (key, mod revision); the
+current record is only under the key itself. A deletion also stores a tombstone (a record of version 0) under
+(key, revision of the deletion). One row per revision lists the changed keys, each with the mod revision that
+it replaced. Watches replay these rows, and compaction walks them.
+
+A version whose successor has the same value, as after chmod(2), is stored without it and marked `_SHARED`.
+Readers take the value from the next version that has one, which compaction never drops first.
+
+Compaction at C drops each version whose successor is *below* C. Everything visible at C or later stays,
+including the previous values of the events at C and its deletions.
+"""
+
+import struct
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX
+from aspenfs.state_machine import keys, levels
+from aspenfs.state_machine.state import Effect, State, first, internal
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Batch, Event, Record, prefix_end
+
+CHANGED_END = prefix_end(keys.CHANGED_AT)
+_packer = msgpack.Packer()  # shared: creating a packer costs three times as much as packing
+_LEAP = struct.Struct(">QQ")  # the first revision that was left out, and the one at which history goes on
+_MANY = 100  # from so many changes on, a fresh packer is used: `_packer` would keep the memory
+_SHARED = ""  # the attribute that marks a version without its value; no other has an empty name
+_SHARE_BYTES = 1024  # a value of n times this size is still stored after n versions, which bounds the search
+
+
+class ChangedKey(NamedTuple):
+    """A key that a revision changed. `replaced` is the mod revision before, 0 = the key was absent."""
+
+    key: bytes
+    replaced: int
+    deleted: bool
+
+
+def recorded(index: int, events: Sequence[Event], state: State | None = None) -> list[Effect]:
+    """Returns the effects that add the `events` of entry `index` to the history, for keyspaces that
+    have one. Values are shared if the feature level of `state` allows it.
+    """
+    effects: list[Effect] = []
+    changes: list[tuple[bytes, int, bool]] = []  # the fields of `ChangedKey`
+    for key, record, previous in events:
+        if key[:2] not in keys.HISTORY_KEYSPACES:
+            continue
+        replaced = 0
+        if previous is not None:
+            replaced = previous.mod_revision
+            if record is not None and state is not None and _can_share(state, previous, record):
+                previous = previous._replace(value=b"", attributes={_SHARED: 1, **previous.attributes})
+            effects.append((keys.version_key(key, replaced), previous))
+        if record is None:
+            effects.append((keys.version_key(key, index), Record(b"", 0, index, 0, 0, 0, NO_ATTRIBUTES)))
+        changes.append((key, replaced, record is None))
+    if changes:
+        pack = _packer.pack if len(changes) < _MANY else msgpack.packb
+        effects.append((keys.changed_key(index), internal(index, pack(changes))))
+    return effects
+
+
+def _can_share(state: State, previous: Record, record: Record) -> bool:
+    return (
+        previous.value == record.value
+        and previous.version % (len(record.value) // _SHARE_BYTES + 1) != 0
+        and levels.in_force(state) >= levels.SHARED_VALUES
+    )
+
+
+def _whole(state: State, key: bytes, version: Record) -> Record:
+    """Returns a stored version of `key` as it was, with its value."""
+    if _SHARED not in version.attributes:
+        return version
+    later = state.items(keys.version_key(key, version.mod_revision), prefix_end(keys.versions_prefix(key)))
+    holder = next((one for _, one in later if _SHARED not in one.attributes), None) or state.get(key)
+    if holder is None or not holder.version:
+        raise errors.Corrupt("state", 0, f"an old version of {key!r} has no value", "run `aspen check`")
+    attributes = {name: value for name, value in version.attributes.items() if name != _SHARED}
+    return version._replace(value=holder.value, attributes=attributes)
+
+
+def compacted(state: State) -> int:
+    """Returns the oldest readable revision, or 0 before the first compaction."""
+    mark = state.get(keys.COMPACTED)
+    return int.from_bytes(mark.value, "big") if mark is not None else 0
+
+
+def leapt(state: State, first: int, index: int) -> Effect:
+    """Returns the effect that marks revisions [first, index) as unknown, because they belong to a lost
+    cluster.
+    """
+    row = state.get(keys.LEAPS)
+    return keys.LEAPS, internal(index, (row.value if row else b"") + _LEAP.pack(first, index))
+
+
+def _leaps(state: State) -> Iterator[tuple[int, int]]:
+    row = state.get(keys.LEAPS)
+    return _LEAP.iter_unpack(row.value if row else b"")
+
+
+def oldest_watchable(state: State) -> int:
+    """Returns the oldest revision from which a watch can start without missing a change."""
+    return max([compacted(state), *(end for _, end in _leaps(state))])
+
+
+def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effect]]:
+    """Drops a bounded part of the history below `revision`. Returns (1 if more is left, else 0; the effects).
+
+    The compacted revision moves at once, so older reads fail alike on all nodes, and leftovers are never
+    visible.
+    """
+    mark = compacted(state)
+    if revision >= index:
+        raise errors.FutureRevision(f"compaction at {revision}, the newest revision is {index - 1}")
+    if revision < mark:
+        raise errors.Compacted(mark)
+    effects: list[Effect] = []
+    if revision > mark:
+        effects.append((keys.COMPACTED, internal(index, keys.pack_u64(revision))))
+    rows = state.items(keys.CHANGED_AT, keys.changed_key(revision))
+    for looked_at, (row_key, row) in enumerate(rows):
+        if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:
+            return 1, effects
+        effects += [(key, None) for key in version_keys(row)]
+        effects.append((row_key, None))
+    return 0, effects
+
+
+def version_keys(row: Record) -> Iterator[bytes]:
+    """Yields the keys of the old versions and tombstones that were stored with a revision's row."""
+    for key, replaced, deleted in msgpack.unpackb(row.value):
+        if replaced:
+            yield keys.version_key(key, replaced)
+        if deleted:
+            yield keys.version_key(key, row.mod_revision)
+
+
+def check_readable(state: State, revision: int, newest: int) -> None:
+    """Raises Compacted, FutureRevision or InvalidArgument unless the history can be read at `revision`."""
+    if revision < 0:
+        raise errors.InvalidArgument(f"revision {revision}")
+    if revision > newest:
+        raise errors.FutureRevision(f"revision {revision}; the newest is {newest}")
+    mark = compacted(state)
+    if revision < mark:
+        raise errors.Compacted(mark)
+    for start, end in _leaps(state):
+        if start <= revision < end:
+            raise errors.Compacted(end)
+
+
+def get_at(state: State, key: bytes, revision: int) -> Record | None:
+    """Returns the record of `key` as of `revision`, which must be readable."""
+    live = state.get(key)
+    if live is not None and live.mod_revision <= revision:
+        return live
+    prefix = keys.versions_prefix(key)
+    found = first(state, prefix, prefix + keys.pack_u64(revision + 1), reverse=True)
+    return _whole(state, key, found[1]) if found is not None and found[1].version else None
+
+
+def items_at(
+    state: State, start: bytes, end: bytes, revision: int, *, reverse: bool = False
+) -> Iterator[tuple[bytes, Record]]:
+    """Yields the items of [start, end) as of `revision`. The range must lie in one keyspace with history."""
+    live = state.items(start, end, reverse=reverse)
+    old = _versions_at(state, start, end, revision, reverse)
+    here, there = next(live, None), next(old, None)
+    while here is not None or there is not None:
+        if there is None or (here is not None and here[0] != there[0] and (here[0] < there[0]) != reverse):
+            key, record = here  # type: ignore[misc]  # one of the two is there
+            here = next(live, None)
+        else:
+            key, record = there
+            if here is not None and here[0] == key:
+                if here[1].mod_revision <= revision:
+                    record = here[1]
+                here = next(live, None)
+            there = next(old, None)
+        if record.version and record.mod_revision <= revision:
+            yield key, _whole(state, key, record)
+
+
+def _versions_at(
+    state: State, start: bytes, end: bytes, revision: int, reverse: bool
+) -> Iterator[tuple[bytes, Record]]:
+    """Yields, for each key with old versions, the newest one at or below `revision`."""
+    best: tuple[bytes, Record] | None = None
+    # A bound sorts as the first key of its kind does, so it is escaped like a key, without revision.
+    escaped = [keys.versions_prefix(bound)[:-2] for bound in (start, end)]
+    for stored, record in state.items(escaped[0], escaped[1], reverse=reverse):
+        key, at = keys.split_version_key(stored)
+        if best is not None and best[0] != key:
+            yield best
+            best = None
+        if at <= revision and (best is None or not reverse):
+            best = key, record
+    if best is not None:
+        yield best
+
+
+def next_batch(
+    state: State, start: bytes, end: bytes, from_revision: int, upto: int
+) -> tuple[int, Batch | None]:
+    """Finds the first revision in [from_revision, upto] that changed a key in [start, end).
+
+    Returns the revision at which to continue, and the batch or None. One call reads a bounded number of rows.
+    """
+    rows = state.items(keys.changed_key(from_revision), keys.changed_key(upto + 1))
+    for _, row in islice(rows, COMPACT_REVISIONS_MAX):
+        at = row.mod_revision
+        events = [_event(state, change, at) for change in _changes(row) if start <= change.key < end]
+        if events:
+            return at + 1, Batch(at, events)
+        from_revision = at + 1
+    return (upto + 1 if next(rows, None) is None else from_revision), None
+
+
+def _event(state: State, change: ChangedKey, at: int) -> Event:
+    record = None
+    if not change.deleted:
+        record = state.get(change.key)
+        if record is None or record.mod_revision != at:
+            record = state.get(keys.version_key(change.key, at))
+    previous = state.get(keys.version_key(change.key, change.replaced)) if change.replaced else None
+    return Event(
+        change.key,
+        record and _whole(state, change.key, record),
+        previous and _whole(state, change.key, previous),
+    )
+
+
+def _changes(row: Record) -> list[ChangedKey]:
+    return [ChangedKey(*fields) for fields in msgpack.unpackb(row.value)]

@@ -1,0 +1,68 @@
+"""Feature levels: they keep members from using a feature before all members support it.
+
+A cluster has one level in force. It is a row of the state that only a LEVEL command changes, so it changes at
+the same entry on every node. It never goes down. A release supports all levels up to `KNOWN`; a node that
+does not support the level in force can neither evaluate the log nor open the state
+(docs/dev/design/levels.md).
+
+`cluster/members/upgrades.py` raises the level. Each feature compares `Store.level` itself.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from aspenfs.state_machine import keys
+from aspenfs.state_machine.state import Effect, State, internal
+
+FIRST: Final = 1  # release 0.1.0, and every state without the row
+FIRST_RELEASE: Final = "0.1.0"  # the only release that supports just level 1
+SHARED_LOCKS: Final = 2  # flock and fcntl locks hold between the mounts of all members
+READ_LEASES: Final = 3  # followers read under a lease, and commits wait for them
+DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the log
+OBJECTS: Final = 3  # chunks may be in an object store, and on no node
+QUOTAS: Final = 3  # inodes carry the tag of a quota, and changes count in its usage
+TRASH: Final = 3  # removed files are kept without a name
+FORGE_IMPORTS: Final = 4  # records of imports from other forges, which older releases would not delete
+SAFE_PASSES: Final = 4  # no member loses sealed rows by a rotation during its pass
+CLUSTER_ACL: Final = 4  # the mount option `acl` is recorded, and every later mount turns it on
+HOOK_SETTINGS: Final = 4  # hooks with headers, proxies, several keys, jitter, and other new settings
+AUDIT_DEVICES: Final = 4  # copies of the audit trail, which older releases would not write
+FORGE_REDIRECTS: Final = 4  # former names of repositories, which older releases would not free
+SSH_ENGINE: Final = 4  # mounts of the type ssh, which older releases cannot serve
+KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
+POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
+LOGINS: Final = 4  # auth methods other than AppRole, and identities, which older releases would not enforce
+LOCK_DELEGATIONS: Final = 4  # a node may keep a file's locks in memory, until another node recalls them
+SNAPSHOTS: Final = 4  # rows are kept when they first change after a snapshot
+REVIEWS: Final = 4  # threads on lines, and patches that follow a branch, which older releases would misread
+LFS: Final = 4  # objects of Git LFS, whose chunks an older release would free in a repair
+IROH: Final = 4  # members with addresses of Iroh, at which older releases could not reach them
+FINGERPRINTS: Final = 5  # a publish names its caller, which an older leader would refuse
+TIMED_DEDUP: Final = 5  # a client's last result stays for an hour, where older releases would drop it
+SHARED_VALUES: Final = 5  # an old version in the history may leave out a value that its successor has
+ISSUER_PROXY: Final = 5  # a JWT mount may name a proxy, and older releases could not read its configuration
+
+KNOWN: Final = 5  # the highest level that this release supports
+
+# What a cluster below each level lacks. Messages for users show it after "until then".
+MISSING: Final[Mapping[int, str]] = {
+    SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
+    DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
+    SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
+    5: "new features that change what the cluster stores stay off",
+}
+
+
+def in_force(state: State) -> int:
+    row = state.get(keys.LEVEL)
+    return int.from_bytes(row.value, "big") if row is not None else FIRST
+
+
+def raised(state: State, index: int, level: int) -> tuple[Effect, ...]:
+    """Returns the effects of a LEVEL command: none if that level is already in force."""
+    if level <= in_force(state):
+        return ()
+    return ((keys.LEVEL, internal(index, keys.pack_u64(level))),)
+
+
+assert MISSING.keys() == set(range(FIRST + 1, KNOWN + 1))

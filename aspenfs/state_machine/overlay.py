@@ -1,0 +1,174 @@
+"""The overlay: accepted changes that are kept in memory until the applied state has them.
+
+A transaction is visible to this node's reads as soon as it is accepted; the applied state follows later, in
+batches. The overlay holds the difference. It is itself a `State`, on which commands are evaluated.
+
+All methods run in one thread. Another thread may change the base, which must show an entry before `evict` is
+called for it.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from sortedcontainers import SortedList
+
+from aspenfs.state_machine.state import Effect, State
+from aspenfs.state_machine.types import Record
+
+_ENTRY_BYTES = 200  # the approximate overhead of the objects around a key and a value
+_CHUNK = 64  # staged keys that a walk fetches at a time
+_STALE_KEYS_MAX = 1_024
+
+
+class Overlay:
+    """A `State` that consists of a base state and the effects staged on top of it.
+
+    Each staged record must be a distinct object, because eviction recognizes it by identity.
+    """
+
+    __slots__ = ("_base", "_base_get", "_entries", "_evictions", "_fresh", "_order", "_staged", "bytes")
+
+    def __init__(self, base: State) -> None:
+        self._base = base
+        self._base_get = base.get
+        self._staged: dict[bytes, Record | int] = {}  # newest effect per key; a deletion is its index
+        self._entries: deque[tuple[int, Sequence[Effect], int]] = deque()  # (index, effects, bytes)
+        # Keys in order, made when a walk needs them: `_fresh` are not yet in it, and it may hold keys
+        # that are no longer staged.
+        self._order: SortedList = SortedList()
+        self._fresh: list[bytes] = []
+        self._evictions = 0
+        self.bytes = 0  # estimated memory use
+
+    def get(self, key: bytes) -> Record | None:
+        staged = self._staged.get(key)
+        if staged is None:
+            return self._base_get(key)
+        return None if type(staged) is int else staged  # type: ignore[return-value]
+
+    def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        """Iterates like `State.items`. A key that exists throughout is yielded exactly once, even during
+        evictions.
+        """
+        if not self._staged or not self._staged_keys(start, end, reverse, 1):
+            return self._base.items(start, end, reverse=reverse)
+        return self._merged(start, end, reverse)
+
+    def stage(self, index: int, effects: Sequence[Effect]) -> None:
+        """Stages the effects of entry `index`, which must be greater than all earlier indices."""
+        staged = self._staged
+        size = 0
+        for key, record in effects:
+            if key not in staged:
+                self._fresh.append(key)
+            size += len(key) + _ENTRY_BYTES
+            if record is None:
+                staged[key] = index
+            else:
+                staged[key] = record
+                size += len(record[0])
+        self._entries.append((index, effects, size))
+        self.bytes += size
+
+    def evict(self, index: int) -> None:
+        """Drops the effects of the entries up to `index`, which the base state now includes."""
+        entries, staged = self._entries, self._staged
+        while entries and entries[0][0] <= index:
+            at, effects, size = entries.popleft()
+            self.bytes -= size
+            for key, record in effects:
+                if record is None:
+                    newest = staged.get(key)
+                    if type(newest) is int and newest <= at:
+                        del staged[key]
+                elif staged.get(key) is record:
+                    del staged[key]
+        self._evictions += 1
+        self._trim_order()
+
+    def clear(self) -> None:
+        """Drops all staged effects: the base has been replaced."""
+        self._entries.clear()
+        self._staged.clear()
+        self.bytes = 0
+        self._evictions += 1
+        self._trim_order()
+
+    def pending(self, upto: int) -> list[Effect]:
+        """Returns the newest staged effect of each key among the entries up to `upto`, sorted by key."""
+        newest: dict[bytes, Record | None] = {}
+        for index, effects, _ in self._entries:
+            if index > upto:
+                break
+            newest.update(effects)
+        return sorted(newest.items(), key=_key_of)
+
+    def _trim_order(self) -> None:
+        if not self._staged:
+            self._order.clear()
+            self._fresh.clear()
+        elif len(self._order) + len(self._fresh) > 2 * len(self._staged) + _STALE_KEYS_MAX:
+            self._order.clear()
+            self._fresh = list(self._staged)
+
+    def _staged_keys(self, start: bytes, end: bytes, reverse: bool, limit: int) -> list[bytes]:
+        """Returns up to `limit` staged keys in [start, end). Some may be duplicates, or no longer staged."""
+        if self._fresh:
+            self._order.update(self._fresh)
+            self._fresh.clear()
+        keys = self._order.irange(start, end or None, (True, False), reverse=reverse)
+        return list(islice(keys, limit))
+
+    def _merged(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
+        staged = self._staged
+        while True:  # again after each eviction: the base iterator may not show what the base has since
+            evictions = self._evictions
+            base = self._base.items(start, end, reverse=reverse)
+            over = self._walk(start, end, reverse)
+            there, mine = next(base, None), next(over, None)
+            while evictions == self._evictions:
+                if there is None and mine is None:
+                    return
+                if mine is None or (there is not None and there[0] != mine and (there[0] < mine) != reverse):
+                    assert there is not None
+                    key, record = there
+                    found: Record | None = record
+                    there = next(base, None)
+                else:
+                    key = mine
+                    if there is not None and there[0] == key:
+                        found = there[1]
+                        there = next(base, None)
+                    else:
+                        found = None
+                    newest = staged.get(key)
+                    if newest is not None:
+                        found = None if type(newest) is int else newest  # type: ignore[assignment]
+                    mine = next(over, None)
+                if reverse:
+                    end = key
+                else:
+                    start = key + b"\x00"
+                if found is not None:
+                    yield key, found
+            if end and start >= end:
+                return
+
+    def _walk(self, start: bytes, end: bytes, reverse: bool) -> Iterator[bytes]:
+        """Yields each staged key in [start, end) once. It reads slices, so the overlay may change
+        meanwhile.
+        """
+        while chunk := self._staged_keys(start, end, reverse, _CHUNK):
+            for key in chunk:
+                if reverse:
+                    if not end or key < end:
+                        end = key
+                        yield key
+                elif key >= start:
+                    start = key + b"\x00"
+                    yield key
+
+
+def _key_of(item: Effect) -> bytes:
+    return item[0]

@@ -1,0 +1,195 @@
+"""Snapshots in the state machine: a row is *kept* when it first changes after a snapshot.
+
+A snapshot is a row of NAMED, and its revision is that row's create revision. A kept row is the former record:
+its *birth* is its mod revision, its *death* the revision that replaced it, and it belongs to the snapshots in
+[birth, death). It counts as a reference to each chunk that it names.
+
+    v/n name                   a snapshot
+    v/k key 00 00 death        a kept row; zero bytes of the key are escaped as 00 ff
+    v/q death part             a list of the rows that this revision has kept (`Kept`)
+    v/d revision               a deleted snapshot whose rows are not all dropped: the next key of v/q
+
+Evaluation writes v/k and v/q, and drops some of them whenever a transaction changes a row of v/d. These rules
+are part of the log's format. `as_of.py` reads the rows; see docs/dev/design/snapshots.md.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+import msgpack
+
+from aspenfs.limits import MIB
+from aspenfs.state_machine import keys, levels
+from aspenfs.state_machine.state import Effect, Outcome, State, internal
+from aspenfs.state_machine.types import Event, Record, prefix_end
+
+LEVEL: Final = levels.SNAPSHOTS
+KEYSPACE: Final = b"v/"
+NAMED: Final = b"v/n"
+KEPT: Final = b"v/k"
+KEPT_AT: Final = b"v/q"
+DELETED: Final = b"v/d"
+
+# The rows that snapshots have. Not among them: secrets, topics, hooks, members; sessions, locks, quotas and
+# the trash of files/; and a repository's garbage collection, mirrors, former names, and the uploads and
+# locks of Git LFS.
+_KEYSPACES: Final = frozenset((keys.KEYS, b"d/"))
+_KINDS: Final = frozenset(
+    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTI"]
+)
+_REFERENCES: Final = b"f/b"
+_DIGEST_BYTES: Final = 32
+_ROW_OVERHEAD_BYTES: Final = 128  # both record headers and checksums, and the entry in the list, about
+_PART_ROWS: Final = 64  # so a list stays below the limit of a value
+_STEP_ROWS: Final = 512  # that one step of a deletion examines, about: some 10 ms
+_STEP_BYTES: Final = 8 * MIB  # and that it reads
+
+
+class Kept(NamedTuple):
+    """An entry of a list in v/q. `size` is the bytes that the kept row takes, `digests` names its chunks."""
+
+    key: bytes
+    birth: int
+    size: int
+    digests: Sequence[bytes]
+
+
+def is_in_snapshots(key: bytes) -> bool:
+    return key[:3] in _KINDS or key[:2] in _KEYSPACES
+
+
+def kept_bound(key: bytes) -> bytes:
+    """Returns a key of v/k that is below the kept rows of `key`, and above those of all smaller keys."""
+    return KEPT + key.replace(b"\0", b"\0\xff")
+
+
+def kept_key(key: bytes, death: int) -> bytes:
+    return KEPT + key.replace(b"\0", b"\0\xff") + b"\0\0" + death.to_bytes(8, "big")
+
+
+def split_kept_key(stored: bytes) -> tuple[bytes, int]:
+    """Returns the key and the death of a kept row."""
+    return stored[3:-10].replace(b"\0\xff", b"\0"), int.from_bytes(stored[-8:], "big")
+
+
+def list_key(death: int, part: int = 0) -> bytes:
+    return KEPT_AT + death.to_bytes(8, "big") + part.to_bytes(4, "big")
+
+
+def unpack_list(key: bytes, row: Record) -> tuple[int, list[Kept]]:
+    """Returns the death and the entries of a row of v/q."""
+    return int.from_bytes(key[3:11], "big"), list(map(Kept._make, msgpack.unpackb(row.value)))
+
+
+def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
+    """Returns the digests that a row of files/ or forge/ names. It repeats their formats."""
+    kind, value = key[:3], record.value
+    if kind == b"f/e" and value[:1] == b"\1":
+        return (value[9:],)
+    if kind == b"g/q":
+        start = 8
+    elif kind == b"g/Q":
+        start = 0
+    elif kind in (b"g/p", b"g/o") and value[:2] == b"\1\0":
+        start = 40
+    else:
+        return ()
+    return [value[at : at + _DIGEST_BYTES] for at in range(start, len(value), _DIGEST_BYTES)]
+
+
+def revisions_in(state: State) -> list[int]:
+    """Returns the revisions of all snapshots, ascending."""
+    return sorted(row.create_revision for _, row in state.items(NAMED, prefix_end(NAMED)))
+
+
+def holders(revisions: Sequence[int], birth: int, death: int) -> Sequence[int]:
+    """Returns those of the ascending snapshots `revisions` to which a kept row belongs."""
+    return revisions[bisect_left(revisions, birth) : bisect_left(revisions, death)]
+
+
+def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int]) -> Outcome:
+    """Returns `outcome` with the effects that keep the rows that it replaces, or that continue a deletion.
+    `revisions` is `revisions_in(state)`.
+    """
+    newest = revisions[-1] if revisions else 0
+    replaced = []
+    for event in outcome.events:
+        key, record, previous = event
+        if previous is None:
+            continue
+        if previous[2] <= newest and is_in_snapshots(key):
+            replaced.append((key, previous))
+        elif key[:3] == DELETED and record is not None:
+            return _dropping(state, index, outcome, event, revisions)
+    if not replaced:
+        return outcome
+    effects: list[Effect] = []
+    entries, named = [], list[bytes]()
+    for key, previous in replaced:
+        stored, digests = kept_key(key, index), chunks_of(key, previous)
+        effects.append((stored, previous))
+        entries.append((key, previous[2], len(stored) + len(previous[0]) + _ROW_OVERHEAD_BYTES, digests))
+        named += digests
+    for part, at in enumerate(range(0, len(entries), _PART_ROWS)):
+        effects.append((list_key(index, part), internal(index, msgpack.packb(entries[at : at + _PART_ROWS]))))
+    if not named:
+        return Outcome(outcome.result, [*outcome.effects, *effects], outcome.events)
+    return _with(outcome, _counted(state, index, outcome.events, named, 1), effects)
+
+
+def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]) -> Outcome:
+    """Drops some kept rows that belong to no snapshot any more, and moves or removes the row of `step`.
+
+    Only rows that died between the deleted snapshot and the next one can have lost their last snapshot.
+    """
+    key, row, previous = step
+    assert row is not None
+    assert previous is not None
+    later = holders(revisions, int.from_bytes(key[3:], "big"), row.create_revision)
+    end = list_key((later[0] if later else row.create_revision) + 1)
+    effects: list[Effect] = []
+    named: list[bytes] = []
+    examined = read_bytes = 0
+    rest = None
+    for at, listed in state.items(previous.value, end) if KEPT_AT < previous.value < end else ():
+        if examined >= _STEP_ROWS or read_bytes >= _STEP_BYTES:
+            rest = row._replace(value=at)
+            break
+        death, entries = unpack_list(at, listed)
+        examined += len(entries)
+        staying = []
+        for entry in entries:
+            if holders(revisions, entry.birth, death):
+                staying.append(entry)
+            elif (kept := state.get(stored := kept_key(entry.key, death))) is not None:
+                effects.append((stored, None))
+                named += chunks_of(entry.key, kept)
+                read_bytes += entry.size
+        if len(staying) < len(entries):
+            effects.append((at, internal(index, msgpack.packb(staying)) if staying else None))
+    events = [Event(key, rest, previous) if event is step else event for event in outcome.events]
+    return _with(outcome, _counted(state, index, events, named, -1), effects)
+
+
+def _counted(
+    state: State, index: int, events: Sequence[Event], digests: Iterable[bytes], by: int
+) -> list[Event]:
+    """Returns `events` with the reference count of each of the chunks `digests` changed `by` one."""
+    by_key = {event[0]: event for event in events}
+    for digest in digests:
+        key = _REFERENCES + digest
+        if key in by_key:
+            _, row, previous = by_key[key]
+        elif row := (previous := state.get(key)):
+            row = row._replace(mod_revision=index, version=row.version + 1)
+        value, *others = row or internal(index, b"")
+        count = max(0, int.from_bytes(value[:8], "little", signed=True) + by)
+        by_key[key] = Event(key, Record._make((count.to_bytes(8, "little") + value[8:], *others)), previous)
+    return list(by_key.values())
+
+
+def _with(outcome: Outcome, events: Sequence[Event], effects: Sequence[Effect]) -> Outcome:
+    """Returns `outcome` with `events` in place of its own, and with more effects."""
+    others = outcome.effects[len(outcome.events) :]
+    return Outcome(outcome.result, [*(event[:2] for event in events), *others, *effects], events)

@@ -1,0 +1,55 @@
+"""The input and output of command evaluation: the `State` port and `Outcome`."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from aspenfs.errors import AspenError
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Event, Record, TxnResult
+
+Effect = tuple[bytes, Record | None]  # None deletes the key
+
+
+class Scannable(Protocol):
+    """The read methods of a Store that consistency checks use."""
+
+    def get(self, key: bytes) -> Record | None: ...
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
+
+
+class State(Protocol):
+    """An ordered map of keys to records, user keys and internal ones alike."""
+
+    def get(self, key: bytes) -> Record | None: ...
+
+    def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        """Yields the items in [start, end) in byte order, descending with `reverse`. An empty `end` means no
+        end.
+
+        The iterator need not reflect changes made after it was created.
+        """
+
+
+class Outcome(NamedTuple):
+    """The evaluation of a command: its result, at most one effect per key, and the events of user keys.
+
+    If `result` is an error, it is raised to the proposer and there are no effects. Effects on user keys come
+    first, in the order of their events, followed by those on internal keys and on the journal.
+    """
+
+    result: TxnResult | int | AspenError | None
+    effects: Sequence[Effect]
+    events: Sequence[Event]
+
+
+def internal(index: int, value: bytes) -> Record:
+    """Returns the record for an internal key that entry `index` writes."""
+    return tuple.__new__(Record, (value, index, index, 1, 0, 0, NO_ATTRIBUTES))
+
+
+def first(state: State, start: bytes, end: bytes, *, reverse: bool = False) -> tuple[bytes, Record] | None:
+    """Returns the first item in [start, end), or the last with `reverse`; None if the range is empty."""
+    return next(state.items(start, end, reverse=reverse), None)
+
+
+def nothing_changed(result: Any) -> Outcome:
+    return Outcome(result, (), ())

@@ -1,0 +1,341 @@
+"""Watches: the committed changes of a key range, in order, one batch per revision, without gaps.
+
+All watchers read from one ring buffer of recent batches, so a watcher that does not read costs nothing. A
+watcher that falls behind the ring reads the stored history until it has caught up. If its range has no
+history, it gets Lagged with the first revision that it missed.
+"""
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import Protocol
+
+from aspenfs import errors
+from aspenfs.limits import WATCH_BUFFER_BATCHES, WATCH_BUFFER_BYTES
+from aspenfs.state_machine import history, keys
+from aspenfs.state_machine.state import State
+from aspenfs.state_machine.types import Batch, Event, prefix_end
+
+_TURNS = 64  # a watcher yields to other tasks after so many batches
+
+
+class Signal(Protocol):
+    """A one-shot event; trio.Event fits."""
+
+    def set(self) -> object: ...
+
+    async def wait(self) -> object: ...
+
+
+def _bytes(events: Iterable[Event]) -> int:
+    size = 0
+    for key, record, previous in events:
+        size += len(key) + 200
+        if record is not None:
+            size += len(record[0])
+        if previous is not None:
+            size += len(previous[0])
+    return size
+
+
+class _Cursor:
+    """A watcher's range and read position. The batches themselves are in the ring, or in the stored
+    history.
+    """
+
+    __slots__ = (
+        "end",
+        "error",
+        "heeds_compaction",
+        "idle",
+        "is_exact",
+        "next_revision",
+        "replaying",
+        "signal",
+        "start",
+    )
+
+    def __init__(self, start: bytes, end: bytes, next_revision: int) -> None:
+        self.start, self.end = start, end
+        # Whether all keys in the range begin with `start`.
+        self.is_exact = end == start + b"\x00" or end == prefix_end(start) != b""
+        self.next_revision = next_revision  # events below are not wanted, or were read
+        self.idle = False  # has caught up, and waits for a change in its range
+        self.replaying = False  # began in the past, or fell behind the ring, and has not caught up yet
+        self.heeds_compaction = False  # wake it at the next compaction
+        self.error: errors.AspenError | None = None
+        self.signal: Signal | None = None
+
+    def wants(self, key: bytes) -> bool:
+        return self.start <= key and (not self.end or key < self.end)
+
+    def wake(self) -> None:
+        if self.signal is not None:
+            self.signal.set()
+            self.signal = None
+
+
+class _IdleCursors:
+    """The cursors that have caught up, indexed by the keys that they watch.
+
+    Most ranges are a prefix or a single key. Those are looked up by the prefixes of a changed key, so watches
+    on other keys add no cost to a change.
+    """
+
+    def __init__(self) -> None:
+        self._exact: dict[bytes, dict[_Cursor, None]] = {}  # by start, in the order of their coming
+        self._sizes: dict[int, int] = {}  # how many starts have this size
+        self._wide: dict[_Cursor, None] = {}
+
+    def add(self, reader: _Cursor) -> None:
+        reader.idle = True
+        if not reader.is_exact:
+            self._wide[reader] = None
+            return
+        readers = self._exact.get(reader.start)
+        if readers is None:
+            readers = self._exact[reader.start] = {}
+            size = len(reader.start)
+            self._sizes[size] = self._sizes.get(size, 0) + 1
+        readers[reader] = None
+
+    def discard(self, reader: _Cursor) -> None:
+        reader.idle = False
+        if not reader.is_exact:
+            self._wide.pop(reader, None)
+            return
+        readers = self._exact.get(reader.start)
+        if readers is None:
+            return
+        readers.pop(reader, None)
+        if not readers:
+            del self._exact[reader.start]
+            size = len(reader.start)
+            self._sizes[size] -= 1
+            if not self._sizes[size]:
+                del self._sizes[size]
+
+    def take(self, batch: Batch) -> list[_Cursor]:
+        """Removes and returns the cursors whose range `batch` touches."""
+        found: dict[_Cursor, None] = {}
+        for key, _, _ in batch.events:
+            for size in self._sizes:
+                for reader in self._exact.get(key[:size], ()):
+                    if reader.wants(key):
+                        found[reader] = None
+            for reader in self._wide:
+                if reader.wants(key):
+                    found[reader] = None
+        if not found:
+            return []
+        taken = [reader for reader in found if reader.next_revision <= batch.revision]
+        for reader in taken:
+            self.discard(reader)
+        return taken
+
+
+class WatchHub:
+    """All watchers of a store, and the recent batches, from which all of them read."""
+
+    def __init__(self, state: State, committed: int, signals: Callable[[], Signal]) -> None:
+        self._state = state
+        self._signals = signals
+        self.committed = committed
+        self._ring: deque[tuple[Batch, int]] = deque()
+        self._ring_bytes = 0
+        self._ring_from = committed + 1  # the ring has every batch from here on
+        self._readers: dict[_Cursor, None] = {}  # all, in the order of their coming
+        self._idle = _IdleCursors()
+        self._closed: errors.AspenError | None = None
+
+    def publish(self, committed: int, batches: Sequence[Batch]) -> None:
+        """Adds newly committed `batches` to the ring and wakes their watchers. `committed` is the new commit
+        index.
+        """
+        ring = self._ring
+        for batch in batches:
+            size = _bytes(batch[1])
+            ring.append((batch, size))
+            self._ring_bytes += size
+            if self._readers:
+                for reader in self._idle.take(batch):
+                    reader.next_revision = batch.revision
+                    reader.wake()
+        while len(ring) > WATCH_BUFFER_BATCHES or (self._ring_bytes > WATCH_BUFFER_BYTES and len(ring) > 1):
+            oldest, size = ring.popleft()
+            self._ring_bytes -= size
+            self._ring_from = oldest.revision + 1
+        self.committed = committed
+
+    def report_compaction(self) -> None:
+        """Wakes the watchers that wait in `Watcher.next_or_compaction`."""
+        for reader in self._readers:
+            if reader.heeds_compaction:
+                reader.heeds_compaction = False
+                reader.wake()
+
+    def rebase(self, committed: int) -> None:
+        """Skips to `committed` after the state was replaced. Live watchers that missed batches get Lagged."""
+        leap = self.committed + 1
+        self._ring.clear()
+        self._ring_bytes, self._ring_from = 0, committed + 1
+        self.committed = committed
+        for reader in self._readers:
+            revision = max(leap, reader.next_revision) if reader.idle else reader.next_revision
+            if revision <= committed and not reader.replaying:
+                self._idle.discard(reader)
+                reader.error = errors.Lagged(f"the state leapt ahead: watch again from {revision}", revision)
+                reader.wake()
+
+    def watch(self, start: bytes, end: bytes, from_revision: int | None) -> "Watcher":
+        """Registers a watcher and returns it. See `Store.watch`."""
+        if self._closed is not None:
+            raise self._closed
+        if from_revision is None:
+            from_revision = self.committed + 1
+        if from_revision < 0:
+            raise errors.InvalidArgument(f"revision {from_revision}")
+        reader = _Cursor(max(start, keys.USER_START), end, from_revision)
+        if from_revision > self.committed:
+            self._idle.add(reader)
+        elif keys.keyspace_with_history(start, end):
+            self._check_compacted(from_revision)
+            reader.replaying = True
+        elif from_revision < self._ring_from:
+            raise errors.Compacted(self._ring_from)
+        self._readers[reader] = None
+        return Watcher(self, reader, self._signals)
+
+    def _check_compacted(self, revision: int) -> None:
+        oldest = history.oldest_watchable(self._state)
+        if revision < oldest:
+            raise errors.Compacted(oldest)
+
+    def next(self, reader: _Cursor) -> Batch | None:
+        """Returns the next batch for `reader`, or None.
+
+        After None, the cursor is either idle and must wait, or it should call again after yielding to other
+        tasks.
+        """
+        if reader.error is not None:
+            raise reader.error
+        if reader.next_revision < self._ring_from and not reader.idle:
+            return self._replay(reader)
+        if reader.replaying:
+            self._check_compacted(reader.next_revision)
+        if not reader.idle:
+            ring = self._ring
+            for place in range(bisect_left(ring, reader.next_revision, key=_revision_of), len(ring)):
+                batch = ring[place][0]
+                events = [event for event in batch.events if reader.wants(event[0])]
+                if events:
+                    reader.next_revision = batch.revision + 1
+                    return batch if len(events) == len(batch.events) else Batch(batch.revision, events)
+            reader.next_revision = max(reader.next_revision, self.committed + 1)
+            reader.replaying = False
+            self._idle.add(reader)
+        if self._closed is not None:
+            raise self._closed
+        return None
+
+    def _replay(self, reader: _Cursor) -> Batch | None:
+        """Reads the next batch from the stored history, for a cursor that is behind the ring."""
+        if self._closed is not None:
+            raise self._closed
+        revision = reader.next_revision
+        if not keys.keyspace_with_history(reader.start, reader.end):
+            raise errors.Lagged(f"too slow: watch again from {revision}", revision)
+        # Nothing else runs between this check for compaction and the reads below.
+        self._check_compacted(revision)
+        reader.replaying = True
+        reader.next_revision, batch = history.next_batch(
+            self._state, reader.start, reader.end, revision, self._ring_from - 1
+        )
+        return batch
+
+    def leave(self, reader: _Cursor) -> None:
+        self._readers.pop(reader, None)
+        self._idle.discard(reader)
+
+    def close(self, error: errors.AspenError) -> None:
+        """Ends all watchers with `error`, once they have read their remaining batches from the ring."""
+        self._closed = error
+        for reader in self._readers:
+            reader.wake()
+
+
+def _revision_of(item: tuple[Batch, int]) -> int:
+    return item[0].revision
+
+
+class Watcher(AsyncIterator[Batch]):
+    """An async iterator over the batches of one watch, for one task. `aclose` or dropping it ends
+    the watch.
+    """
+
+    def __init__(self, hub: WatchHub, reader: _Cursor, signals: Callable[[], Signal]) -> None:
+        self._hub, self._reader, self._signals = hub, reader, signals
+        self._turns = 0
+        self._ended = False
+
+    async def __anext__(self) -> Batch:
+        batch = await self._next(heeds_compaction=False)
+        assert batch is not None
+        return batch
+
+    async def next_or_compaction(self) -> Batch | None:
+        """Waits for the next batch, or returns None when the history has been compacted.
+
+        A revision saved earlier may then be too old to resume from; replace it with `next_revision`.
+        """
+        return await self._next(heeds_compaction=True)
+
+    async def _next(self, *, heeds_compaction: bool) -> Batch | None:
+        reader = self._reader
+        reader.heeds_compaction = heeds_compaction
+        self._turns += 1
+        if self._turns % _TURNS == 0:
+            await self._yield()
+        while not self._ended:
+            try:
+                batch = self._hub.next(reader)
+            except errors.AspenError:
+                self._ended = True
+                self._hub.leave(reader)
+                raise
+            if batch is not None:
+                return batch
+            if heeds_compaction and not reader.heeds_compaction:
+                return None
+            if reader.idle:
+                reader.signal = signal = self._signals()
+                await signal.wait()
+            else:
+                await self._yield()
+        raise StopAsyncIteration
+
+    def poll(self) -> Batch | None:
+        """Returns the next batch without waiting, or None. During a replay of history, more may follow a
+        None.
+        """
+        return None if self._ended else self._hub.next(self._reader)
+
+    @property
+    def next_revision(self) -> int:
+        """The revision at which to resume: every batch below it has been read."""
+        reader = self._reader
+        return max(reader.next_revision, self._hub.committed + 1) if reader.idle else reader.next_revision
+
+    async def _yield(self) -> None:
+        signal = self._signals()
+        signal.set()
+        await signal.wait()
+
+    async def aclose(self) -> None:
+        """Ends the watch, and the iteration of a task that is waiting for a batch."""
+        self._ended = True
+        self._hub.leave(self._reader)
+        self._reader.wake()
+
+    def __del__(self) -> None:
+        self._hub.leave(self._reader)

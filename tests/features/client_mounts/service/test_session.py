@@ -1,0 +1,56 @@
+"""The bounds of a session's open files and locks. `--long` reaches them on a real member, too."""
+
+from functools import partial
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from aspenfs import errors, limits
+from aspenfs.features.client_mounts.core.export import ExportPath
+from aspenfs.features.client_mounts.service.calls import ClientCall
+from aspenfs.features.client_mounts.service.session import HANDLES_MAX, LOCKS_MAX, Opened, Session
+from aspenfs.vfs.lock_table import Lock, without_range
+from aspenfs.vfs.tree import OpenFile
+
+
+def opened(number: int) -> Opened:
+    return Opened(ExportPath(b"files", True), number, 0, OpenFile(), fh=number)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_loss_is_reported_again_if_its_answer_may_have_ended_with_the_connection(is_resumed: bool) -> None:
+    session = Session(Mock(), b"key", b"salt", 1)
+    session.user, session.handles[1] = Mock(), opened(1)
+    session.handles[1].target.sync = AsyncMock(side_effect=[errors.Lost(), None, None])
+    call = ClientCall(session, Mock(), Mock(), Mock())
+    with pytest.raises(errors.Lost):
+        trio.run(call.fsync, 1, False)
+    if is_resumed:
+        trio.run(call.reopen, None, 1, 0)
+        with pytest.raises(errors.Lost):
+            trio.run(call.fsync, 1, False)
+    trio.run(call.fsync, 1, False)
+
+
+def test_opens_under_way_count_as_open_files() -> None:
+    session = Session(None, b"key", b"salt", 1)
+    session.handles.update(dict.fromkeys(range(HANDLES_MAX - 1), opened(1)))
+    for _ in range(2):  # a failure gives its room back
+        with pytest.raises(errors.TooManyFiles), session.opening(), session.opening():
+            pass
+    with session.opening():
+        pass
+
+
+@pytest.mark.parametrize("files", [1, LOCKS_MAX // limits.LOCKS_MAX])
+def test_an_unlock_splits_no_range_beyond_the_bound_of_a_file_or_a_session(files: int) -> None:
+    session = Session(None, b"key", b"salt", 1)
+    table = tuple(Lock(0, 1, False, True, 9 * at, 9 * at + 5, 1, 0, 0) for at in range(limits.LOCKS_MAX))
+    for number in range(files):
+        session.note_locks(opened(number), lambda _: table)
+    unlock = partial(without_range, owner=table[0])
+    with pytest.raises(errors.NoLocks, match="a file" if files == 1 else "this client"):
+        session.note_locks(opened(0), partial(unlock, start=2, end=2), may_grow=False)
+    session.note_locks(opened(0), partial(unlock, start=0, end=5), may_grow=False)
+    session.check_lock_room()
