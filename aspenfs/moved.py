@@ -20,8 +20,7 @@ _DIRECTORY = os.path.dirname(__file__)
 KEPT = {
     "cli.aspen", "cli.backup", "cli.completion", "cli.install_system", "cli.mount", "cli.remount",
     "cluster.raft", "daemon.mount_options", "daemon.tasks", "features.files.core.delegations.recalls",
-    "features.forge.cli.gitea_import.source", "features.secrets.cli.secrets", "features.secrets.core.pki.pem",
-    "features.secrets.core.router", "features.secrets.core.unsealed", "features.secrets.feature",
+    "features.forge.cli.gitea_import.source", "features.secrets.cli.secrets", "features.secrets.feature",
     "features.secrets.tree.plain_keys", "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw",
     "fuse.tap", "fuse.turns", "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults",
     "sim.invariants", "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler",

@@ -14,16 +14,17 @@ import click
 import pytest
 
 from aspenfs import client, errors
+from aspenfs.access.core import routes
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.cli import mount
 from aspenfs.cli.aspen import aspen
 from aspenfs.daemon.mount_options import given_options
 from aspenfs.events.core import envelope
 from aspenfs.features.etcd.core.messages import METHODS
-from aspenfs.features.secrets.core import plain_keys, routes
+from aspenfs.features.secrets.core import plain_keys
 from aspenfs.features.secrets.core.kv import engine as kv
 from aspenfs.features.secrets.core.kv import unversioned
 from aspenfs.features.secrets.core.pki import engine as pki
-from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
 from tests.support.daemon.unmounted_node import opened

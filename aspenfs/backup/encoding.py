@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 from aspenfs import errors
 from aspenfs.backup.format import MAGIC, corrupt
 from aspenfs.backup.verification import Readable
-from aspenfs.features.secrets.core.age import armor
-from aspenfs.features.secrets.core.age.stream_reader import ByteStreamReader
+from aspenfs.crypto.age import armor
+from aspenfs.crypto.age.stream_reader import ByteStreamReader
 from aspenfs.limits import MIB
 from aspenfs.seams import Entropy
 
 if TYPE_CHECKING:
-    from aspenfs.features.secrets.core.age.file import AgeIdentity, AgeRecipient
+    from aspenfs.crypto.age.file import AgeIdentity, AgeRecipient
 
 _ZSTD: Final = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")  # a frame, or a skippable one
 _AGE: Final = b"age-encryption.org/"
@@ -47,7 +47,7 @@ def encode(
     if compress:
         pieces = _compressed(pieces)
     if recipients:
-        from aspenfs.features.secrets.core.age.file import encrypt
+        from aspenfs.crypto.age.file import encrypt
 
         pieces = encrypt(pieces, recipients, entropy)
     return pieces
@@ -104,7 +104,7 @@ def _decompressed(pieces: Iterable[bytes], name: str) -> Iterator[bytes]:
 
 
 def _decrypted(pieces: Iterable[bytes], name: str, identities: Sequence["AgeIdentity"]) -> Iterator[bytes]:
-    from aspenfs.features.secrets.core.age.file import decrypt
+    from aspenfs.crypto.age.file import decrypt
 
     if not identities:
         raise errors.AccessDenied(f"{name} is encrypted with age; name the file of its key with --identity")

@@ -46,7 +46,7 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import MIB
 
 if TYPE_CHECKING:
-    from aspenfs.features.secrets.core.age.file import AgeIdentity, AgeRecipient
+    from aspenfs.crypto.age.file import AgeIdentity, AgeRecipient
 
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
 # The subcommands of other programs, which nobody means as the name of a backup.
@@ -169,7 +169,7 @@ def _read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRec
     sources += [(file, user_files.read_text(file, MIB)) for file in files]
     found: list[AgeRecipient] = []
     for place, text in sources:
-        from aspenfs.features.secrets.core.age.keys import read_recipients
+        from aspenfs.crypto.age.keys import read_recipients
 
         try:
             if not (some := read_recipients(text)):

@@ -33,6 +33,8 @@ def load_features() -> None:
     """Imports the features' trees and control methods, which are most of what `Trees` would import. A
     successor does so while its predecessor still serves.
     """
+    for name in ("aspenfs.access.service.rpc", "aspenfs.features.secrets.core.engines"):
+        importlib.import_module(name)
     for record in records():
         for part in (f"{record.name}/tree/tree", f"{record.name}/service/rpc"):
             if os.path.exists(f"{features.__path__[0]}/{part}.py"):

@@ -16,29 +16,29 @@ from aspenfs.features.record import Feature, Monitor, Startup
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.access.core.router import AccessCore
+    from aspenfs.access.service.audit.trail import AuditTrail
     from aspenfs.control.command import Call, Command
     from aspenfs.features.resources import Resources
-    from aspenfs.features.secrets.core.router import AccessCore
-    from aspenfs.features.secrets.service.audit.trail import AuditTrail
     from aspenfs.host.problem import ClusterProblem
 
 LOOK_S: Final = 10  # between two looks whether anything is due
-_LOGIN: Final = "aspenfs.features.secrets.cli.login"
+_LOGIN: Final = "aspenfs.access.cli.login"
 
 
 def _make(resources: Resources) -> AccessCore:
     import trio
 
+    from aspenfs.access.core.audit.records import TrailHeads
+    from aspenfs.access.core.router import AccessCore
+    from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
+    from aspenfs.access.core.seal.state import Seal
+    from aspenfs.access.core.system.status import NodeDescription
+    from aspenfs.access.service.audit.trail import DIRECTORY, AuditTrail
+    from aspenfs.access.service.fetch import HttpFetch
+    from aspenfs.access.service.keyholder.client import KeyProcess
+    from aspenfs.access.service.login_work import LoginWork
     from aspenfs.cluster.consensus.majority_probe import MajorityProbe
-    from aspenfs.features.secrets.core.audit.records import TrailHeads
-    from aspenfs.features.secrets.core.router import AccessCore
-    from aspenfs.features.secrets.core.seal.cluster_unseal import ClusterUnseal
-    from aspenfs.features.secrets.core.seal.state import Seal
-    from aspenfs.features.secrets.core.system.status import NodeDescription
-    from aspenfs.features.secrets.service.audit.trail import DIRECTORY, AuditTrail
-    from aspenfs.features.secrets.service.fetch import HttpFetch
-    from aspenfs.features.secrets.service.keyholder.client import KeyProcess
-    from aspenfs.features.secrets.service.login_work import LoginWork
     from aspenfs.host.accounts import find_account
     from aspenfs.host.system import SystemEntropy
 
@@ -76,8 +76,8 @@ def _make(resources: Resources) -> AccessCore:
 
 
 def _control(resources: Resources, core: AccessCore) -> Mapping[str, Command]:
+    from aspenfs.access.service.rpc import audit_commands, secrets_commands
     from aspenfs.control.command import Command
-    from aspenfs.features.secrets.service.rpc import audit_commands, secrets_commands
 
     check = Command(partial(_check, core))
     return {**secrets_commands(core), **audit_commands(_trail(core)), "secrets.check": check}
@@ -89,7 +89,7 @@ async def _check(core: AccessCore, call: Call) -> Mapping[str, int]:
 
     Raises Sealed if the node is sealed.
     """
-    from aspenfs.features.secrets.core.check import check_rows
+    from aspenfs.access.core.check import check_rows
 
     try:
         if core.seal.config is None:
@@ -102,19 +102,19 @@ async def _check(core: AccessCore, call: Call) -> Mapping[str, int]:
 
 
 def _figures(core: AccessCore) -> Mapping[str, int]:
-    from aspenfs.features.secrets.service.monitor import figures
+    from aspenfs.access.service.monitor import figures
 
     return figures(core.seal)
 
 
 def _monitor(resources: Resources, core: AccessCore) -> Monitor:
-    from aspenfs.features.secrets.service.monitor import SecretsMonitor
+    from aspenfs.access.service.monitor import SecretsMonitor
 
     return SecretsMonitor(core.seal)
 
 
 def _trail(core: AccessCore) -> AuditTrail:
-    from aspenfs.features.secrets.service.audit.trail import AuditTrail
+    from aspenfs.access.service.audit.trail import AuditTrail
 
     assert isinstance(core.audit, AuditTrail)
     return core.audit
@@ -126,8 +126,8 @@ def _problems(core: AccessCore) -> Sequence[ClusterProblem]:
 
 
 def _startup(resources: Resources, core: AccessCore) -> Startup | None:
-    from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
-    from aspenfs.features.secrets.service.keyholder.handover import SecretsStartup
+    from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
+    from aspenfs.access.service.keyholder.handover import SecretsStartup
 
     file = resources.options.get("unseal")
     unseal = None if file is None else AutoUnseal(core, resources.store, file)
@@ -135,14 +135,14 @@ def _startup(resources: Resources, core: AccessCore) -> Startup | None:
 
 
 async def _begin(resources: Resources, core: AccessCore) -> None:
-    from aspenfs.features.secrets.service.keyholder.handover import take_over
+    from aspenfs.access.service.keyholder.handover import take_over
 
     if resources.succession is not None:
         await take_over(core, resources.succession, resources.options.get("unseal"))
 
 
 async def _hand_over(resources: Resources, core: AccessCore) -> None:
-    from aspenfs.features.secrets.service.keyholder.handover import hand_over
+    from aspenfs.access.service.keyholder.handover import hand_over
 
     assert resources.succession is not None
     await hand_over(core, resources.succession)
@@ -158,8 +158,8 @@ async def _run(resources: Resources, core: AccessCore) -> None:
 
     import trio
 
-    from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
-    from aspenfs.features.secrets.service.audit.copies import copy_records
+    from aspenfs.access.core.maintenance import SecretsMaintenance
+    from aspenfs.access.service.audit.copies import copy_records
 
     log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(core)
@@ -175,7 +175,7 @@ async def _run(resources: Resources, core: AccessCore) -> None:
 
 
 def _routes(resources: Resources, core: AccessCore) -> Sequence[BaseRoute]:
-    from aspenfs.features.secrets.web import vault
+    from aspenfs.access.web import vault
 
     return vault.routes(core)
 
@@ -194,11 +194,11 @@ FEATURE: Final = Feature(
     make_service=_make,
     commands={
         "identity": (
-            "aspenfs.features.secrets.cli.identity",
+            "aspenfs.access.cli.identity",
             "identity",
             "People and machines: list, link, disable.",
         ),
-        "audit": ("aspenfs.features.secrets.cli.audit", "audit", "Who has read and written secrets here."),
+        "audit": ("aspenfs.access.cli.audit", "audit", "Who has read and written secrets here."),
         "login": (_LOGIN, "login", "Get a token from a cluster, for secrets and git."),
         "logout": (_LOGIN, "logout", "Revoke the token of a login."),
         "git-credential": (_LOGIN, "git_credential", "What git runs to get the token of a login."),

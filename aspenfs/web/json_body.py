@@ -1,6 +1,6 @@
 """Reads a request's body and parses it as JSON, with limits on size, time, number of values and depth.
 
-Individual fields are validated later, by `features/secrets/core/fields.py`.
+Individual fields are validated later, by `access/core/fields.py`.
 """
 
 import json

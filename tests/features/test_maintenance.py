@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.features import Feature, access
-from aspenfs.features.secrets.service.audit.trail import AuditTrail
 from aspenfs.features.topics import feature as topics
 
 
@@ -17,7 +17,7 @@ from aspenfs.features.topics import feature as topics
     [
         (
             access.FEATURE,
-            "aspenfs.features.secrets.core.maintenance.SecretsMaintenance.take_turn",
+            "aspenfs.access.core.maintenance.SecretsMaintenance.take_turn",
             errors.NoQuorum("cut off"),
             access.LOOK_S,
         ),

@@ -7,13 +7,13 @@ import trio
 from trio.testing import MockClock
 
 from aspenfs import errors
+from aspenfs.access.service import monitor as secrets_monitor
 from aspenfs.events.core import cluster_events, kv_events
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.service.monitor import LAGGING_S, HooksMonitor
 from aspenfs.features.hooks.service.scheduler import HookScheduler
-from aspenfs.features.secrets.service import monitor as secrets_monitor
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage

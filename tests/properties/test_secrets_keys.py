@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.age.keys import read_identities, secret_text
-from aspenfs.features.secrets.core.age.x25519 import X25519Identity
-from aspenfs.features.secrets.core.check import check_rows
-from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
-from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
-from aspenfs.features.secrets.core.seal.state import KEYRING
+from aspenfs.access.core.check import check_rows
+from aspenfs.access.core.maintenance import SecretsMaintenance
+from aspenfs.access.core.seal.keyholder import KeyHolder
+from aspenfs.access.core.seal.state import KEYRING
+from aspenfs.crypto.age.keys import read_identities, secret_text
+from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.host.system import SystemEntropy
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets

@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from aspenfs.access.core.request import SecretsEngine, SecretsOperation, SecretsRequest
+from aspenfs.access.core.seal.keyring import Keyring
+from aspenfs.access.core.storage import SealedStorage
 from aspenfs.features.secrets.core.pki import PkiEngine
-from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperation, SecretsRequest
-from aspenfs.features.secrets.core.seal.keyring import Keyring
-from aspenfs.features.secrets.core.storage import SealedStorage
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore

@@ -49,9 +49,9 @@ def _control(resources: Resources, tree: ClusterTree) -> Mapping[str, Command]:
 
 
 def _routes(resources: Resources, tree: ClusterTree) -> Sequence[BaseRoute]:
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.cluster_status.tree.tree import metrics as render
     from aspenfs.features.cluster_status.web import events, metrics
-    from aspenfs.features.secrets.core.router import AccessCore
 
     core, collect = resources.part(AccessCore), resources.metrics or dict
     return [events.route(tree.stream, core), metrics.route(lambda: render({"metrics": collect()}), core)]
@@ -71,7 +71,7 @@ def _figures(tree: ClusterTree) -> Mapping[str, int]:
 
 FEATURE: Final = Feature(
     name="cluster_status",
-    requires=("files", "access", "secrets"),
+    requires=("files", "access"),
     make=_make,
     essential=_essential,
     commands={

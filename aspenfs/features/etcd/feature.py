@@ -62,7 +62,7 @@ def _problems(supervisor: EtcdSupervisor | None) -> Sequence[ClusterProblem]:
 
 FEATURE: Final = Feature(
     name="etcd",
-    requires=("kv", "access", "secrets"),
+    requires=("kv", "access"),
     options=(
         MountOption("etcd", _read_address, check=partial(check_tls, "etcd", danger=_WITHOUT_TLS)),
         MountOption("etcd_cert"),  # with it, clients need a token

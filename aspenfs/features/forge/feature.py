@@ -24,12 +24,12 @@ TIDY_S: Final = 60  # between two looks for what killed pushes have left
 
 
 def _make(resources: Resources) -> ForgeTree:
+    from aspenfs.access.core.identity.index import IdentityIndex
     from aspenfs.features.forge.core.repositories import Forge
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
     from aspenfs.features.forge.tree.principals import PrincipalResolver
     from aspenfs.features.forge.tree.tree import ForgeTree
-    from aspenfs.features.secrets.core.identity.index import IdentityIndex
     from aspenfs.host.system import SystemEntropy
 
     store = resources.store
@@ -46,9 +46,9 @@ def _make(resources: Resources) -> ForgeTree:
 
 
 def _service(resources: Resources, tree: ForgeTree) -> ForgeService:
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.forge.service.context import ForgeService
     from aspenfs.features.forge.service.host import GitHost
-    from aspenfs.features.secrets.core.router import AccessCore
 
     assert isinstance(tree.host, GitHost)
     return ForgeService(tree.forge, tree.host, tree.people, resources.part(AccessCore), resources)

@@ -1,1 +1,1 @@
-"""The feature secrets/: a secrets engine with Vault's API, policies and an audit trail."""
+"""The feature secrets/: Vault's engines and their files. Tokens and policies are in `aspenfs/access/`."""

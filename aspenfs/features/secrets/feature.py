@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 def _make(resources: Resources) -> SecretsTree:
 
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.secrets.core.engines import ENGINES
-    from aspenfs.features.secrets.core.router import AccessCore
     from aspenfs.features.secrets.tree.kv import KvSecretsView
     from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
     from aspenfs.features.secrets.tree.pki import PkiView

@@ -20,7 +20,7 @@ def _pages(resources: Resources) -> BaseRoute:
     from aspenfs.features.site.web.route import PagesRoute
 
     def load() -> ASGIApp:
-        from aspenfs.features.secrets.core.router import AccessCore
+        from aspenfs.access.core.router import AccessCore
         from aspenfs.features.site.web.site import Site
 
         return Site(resources.part(AccessCore), resources.status)
@@ -28,4 +28,4 @@ def _pages(resources: Resources) -> BaseRoute:
     return PagesRoute(load)
 
 
-FEATURE: Final = Feature(name="site", requires=("access", "secrets"), fallback_route=_pages)
+FEATURE: Final = Feature(name="site", requires=("access",), fallback_route=_pages)

@@ -57,7 +57,7 @@ def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
 
 
 def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
-    from aspenfs.features.secrets.core.router import AccessCore
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.site.web.route import SectionRoute
     from aspenfs.features.topics.web import api
 
@@ -112,7 +112,7 @@ def _monitor(resources: Resources, tree: TopicsTree) -> Monitor:
 
 FEATURE: Final = Feature(
     name="topics",
-    requires=("access", "secrets", "site"),
+    requires=("access", "site"),
     make=_make,
     chunks={b"q/": _chunks_of},
     commands={

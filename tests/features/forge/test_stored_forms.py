@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.tracker.importer import SourceEntry
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.authentication import identify_key
-from aspenfs.features.secrets.core.identity.index import IdentityIndex
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.features.forge.tracker_samples import ANCHOR, ISSUE, TOPIC, begin
 from tests.support.backup.backed_up import backup_of, restored, taken

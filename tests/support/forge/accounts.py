@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.forge.service.self_service import METHODS
 from aspenfs.features.forge.web.authentication import identify
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.web.connection import HttpPeer
 from tests.support.forge.forges import forge
 from tests.support.secrets.people import Place, rule

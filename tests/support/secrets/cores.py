@@ -4,11 +4,11 @@ from typing import Any
 
 import trio
 
+from aspenfs.access.core.request import SecretsOperation, SecretsResponse
+from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.core.seal.keyholder import KeyHolder
+from aspenfs.access.core.system.status import ALONE, NodeDescription
 from aspenfs.features.secrets.core.engines import SecretsCore
-from aspenfs.features.secrets.core.request import SecretsOperation, SecretsResponse
-from aspenfs.features.secrets.core.router import CallerCredentials
-from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
-from aspenfs.features.secrets.core.system.status import ALONE, NodeDescription
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.state_machine.subject import FakeClock, FakeEntropy

@@ -16,8 +16,8 @@ import trio
 import trio.testing
 from starlette.routing import BaseRoute
 
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.features.secrets.core.router import CallerCredentials
+from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.server import HttpServer
 
@@ -160,7 +160,7 @@ def vault(core: Echo, rate: float = 1) -> Iterator[Served]:
     """Vault's API in front of `core`."""
 
     def routes() -> Sequence[BaseRoute]:
-        from aspenfs.features.secrets.web import vault
+        from aspenfs.access.web import vault
 
         return vault.routes(core)
 

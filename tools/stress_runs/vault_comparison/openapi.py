@@ -5,12 +5,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import routes
+from aspenfs.access.core import routes
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.schema import ANY, Fields, RouteMatch
 from aspenfs.features.secrets.core.kv import engine as kv
 from aspenfs.features.secrets.core.kv import unversioned
 from aspenfs.features.secrets.core.pki import engine as pki
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.schema import ANY, Fields, RouteMatch
 from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
 

@@ -19,13 +19,13 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
-from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
-from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
-from aspenfs.features.secrets.core.storage import EngineStorage
-from aspenfs.features.secrets.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.lru import Lru
 
 _EXPORTS, _CLIENTS = "export/", "client/"

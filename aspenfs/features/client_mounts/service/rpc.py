@@ -9,6 +9,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.cluster.peers import addresses
 from aspenfs.control.command import Call, Command
 from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX, ClientCredentials, fingerprint
@@ -21,7 +22,6 @@ from aspenfs.features.client_mounts.core.export import (
     check_paths,
 )
 from aspenfs.features.client_mounts.service.server import ClientServer
-from aspenfs.features.secrets.core.router import CallerCredentials
 
 SESSIONS, EVICT, SEALED = "clients.sessions", "clients.evict", "clients.sealed"
 NOBODY: Final = 65534

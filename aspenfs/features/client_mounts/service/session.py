@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors, limits
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
 from aspenfs.features.client_mounts.core.protocol import ino_of
 from aspenfs.features.client_mounts.service.permissions import ExportUser
@@ -25,7 +26,6 @@ from aspenfs.features.client_mounts.service.scopes import (
     SecretsScope,
     SnapshotsScope,
 )
-from aspenfs.features.secrets.core.router import CallerCredentials
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.features.secrets.tree.writers import SecretWriter
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree

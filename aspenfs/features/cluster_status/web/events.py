@@ -12,14 +12,14 @@ import trio
 from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.access.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventPage, EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.events.service.watch_source import EventSource
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import AccessCore, Authorizer
-from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
 
 HEARTBEAT_S: Final = 15.0  # proxies close a connection after 30 or 60 s of silence
 _RETRY_MS: Final = 1_000  # clients wait so long before they reconnect

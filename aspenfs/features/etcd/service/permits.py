@@ -4,12 +4,12 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command
 from aspenfs.features.etcd.core import rights
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.state_machine import leases
 from aspenfs.state_machine.keys import KEYS
 

@@ -11,12 +11,12 @@ from typing import Final
 
 import click
 
+from aspenfs.access.cli.requests import ask
+from aspenfs.access.core.fields import show_duration
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.features.forge.core.scopes import capabilities
-from aspenfs.features.secrets.cli.requests import ask
-from aspenfs.features.secrets.core.fields import show_duration
 
 _NAME: Final = re.compile(r"(?!(root|anonymous|\d+)$)[a-z0-9_][a-z0-9_.@-]{0,99}")
 

@@ -5,19 +5,19 @@ from binascii import a2b_base64
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
+from aspenfs.access.cli.requests import prefers_login
 from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import failures
-from aspenfs.features.secrets.cli.requests import prefers_login
 
 if TYPE_CHECKING:
-    from aspenfs.features.secrets.cli.saved_logins import SavedLogin
+    from aspenfs.access.cli.saved_logins import SavedLogin
 
 
 def _login(settings: GlobalOptions) -> "SavedLogin | None":
     if not prefers_login(settings):
         return None
-    from aspenfs.features.secrets.cli import saved_logins
+    from aspenfs.access.cli import saved_logins
 
     return saved_logins.load().at()
 
@@ -69,7 +69,7 @@ def follow(settings: GlobalOptions, method: str, wait_s: float, params: dict[str
 def _post(
     settings: GlobalOptions, login: "SavedLogin", timeout_s: float, method: str, params: dict[str, Any]
 ) -> Any:
-    from aspenfs.features.secrets.cli import remote
+    from aspenfs.access.cli import remote
 
     login = remote.renewed(login, settings.timeout_s)
     return remote.send(login, timeout_s, "update", method.replace(".", "/"), params, "/api/v1")["data"]

@@ -8,16 +8,16 @@ from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.identity.rows import IdentitySubject
+from aspenfs.access.core.identity.ssh_keys import TITLE_CHARS_MAX, read_key
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import Authorizer
+from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.core.unsealed import UnsealedCore
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.auth.token_rows import Token
-from aspenfs.features.secrets.core.identity.rows import IdentitySubject
-from aspenfs.features.secrets.core.identity.ssh_keys import TITLE_CHARS_MAX, read_key
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer
-from aspenfs.features.secrets.core.unsealed import UnsealedCore
 from aspenfs.state_machine.levels import LOGINS
 
 PATH: Final = "forge-account"  # and one of `PARTS`

@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
+from aspenfs.access.core.router import AccessCore
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.core.router import AccessCore
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,8 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.features.forge.core import policy_file, scopes
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import ROLES, change_settings
@@ -18,8 +20,6 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod
 from aspenfs.features.forge.service.rpc import describe_repository
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s"))
 

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.control.command import Call, Handler
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
 
 
 @dataclass(frozen=True, slots=True)

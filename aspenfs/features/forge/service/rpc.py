@@ -9,6 +9,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.fields import duration_s
 from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core import remotes
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -19,7 +20,6 @@ from aspenfs.features.forge.service.garbage_collection import collect, collect_l
 from aspenfs.features.forge.service.repository_cache import run_git
 from aspenfs.features.forge.service.ssh_certificates import trusted_engine
 from aspenfs.features.forge.service.ssh_socket import SshSettings
-from aspenfs.features.secrets.core.fields import duration_s
 
 FSCK_CHARS_MAX: Final = 100_000
 _LISTED_IN_A_TURN: Final = 64  # repositories; some milliseconds of the loop

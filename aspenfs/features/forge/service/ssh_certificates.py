@@ -12,11 +12,11 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.rows import ENTITY
+from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.identity.index import IdentityIndex
-from aspenfs.features.secrets.core.identity.rows import ENTITY
-from aspenfs.features.secrets.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.secrets.core.ssh import keys
 from aspenfs.features.secrets.core.ssh.engine import SshEngine
 

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.request import JSON
 from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.git_runner import GitRunner
@@ -40,7 +41,6 @@ from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.requester import Requester, known_fields
-from aspenfs.features.secrets.core.request import JSON
 from aspenfs.limits import CONTROL_PAGE_BYTES
 from aspenfs.text import json_bytes
 

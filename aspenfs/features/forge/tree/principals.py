@@ -6,8 +6,8 @@ import pwd
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from aspenfs.access.core.identity.index import IdentityIndex, generated_name
 from aspenfs.features.forge.core.ports import NO_UID, Principal
-from aspenfs.features.secrets.core.identity.index import IdentityIndex, generated_name
 from aspenfs.host.accounts import find_account
 from aspenfs.lru import Lru
 

@@ -7,11 +7,11 @@ from typing import Any
 from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
+from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.features.forge.service import self_service, tracker_rpc
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import identify
-from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.web.connection import HttpPeer
 
 

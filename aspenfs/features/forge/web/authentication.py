@@ -16,15 +16,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
+from aspenfs.access.core.identity.people import People
+from aspenfs.access.core.logins.userpass import PasswordUsers
+from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
+from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.requester import Requester
-from aspenfs.features.secrets.core.auth.userpass import PasswordUsers
-from aspenfs.features.secrets.core.identity.people import People
-from aspenfs.features.secrets.core.request import CallerIdentity, Person, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
 from aspenfs.web.connection import HttpPeer
 
 if TYPE_CHECKING:

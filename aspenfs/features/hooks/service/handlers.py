@@ -14,6 +14,8 @@ from typing import Final, TypeVar
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
@@ -23,8 +25,6 @@ from aspenfs.features.hooks.service import host_file, program, webhook
 from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import KEY_BYTES_MAX, TopicMessage
 from aspenfs.outgoing.url import Url, is_proxy, parse_url

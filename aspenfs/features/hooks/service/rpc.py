@@ -8,11 +8,11 @@ from typing import Any, Final, TypeVar
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.fields import duration_s
 from aspenfs.control.command import Call, Command
 from aspenfs.events.core.envelope import GAP, StreamPosition
 from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.service.service import HookService
-from aspenfs.features.secrets.core.fields import duration_s
 
 T = TypeVar("T")
 _TICKET_YEARS_MAX: Final = 10

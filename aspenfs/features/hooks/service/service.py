@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.router import AccessCore
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.core.rows import DECLARATION, TICKET
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem

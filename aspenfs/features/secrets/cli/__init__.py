@@ -1,1 +1,1 @@
-"""The commands `aspen secrets` and `aspen audit`."""
+"""The command `aspen secrets`."""

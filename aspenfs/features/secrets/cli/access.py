@@ -13,14 +13,14 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
+from aspenfs.access.cli.requests import ask
+from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
+from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.kv import Secret
-from aspenfs.features.secrets.cli.requests import ask
-from aspenfs.features.secrets.core.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
-from aspenfs.features.secrets.core.age.x25519 import X25519Identity
-from aspenfs.features.secrets.core.seal.keyring import KEY_BYTES
 from aspenfs.host import user_files
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import HTTP_JSON_BYTES_MAX

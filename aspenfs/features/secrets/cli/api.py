@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
+from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
-from aspenfs.features.secrets.cli.requests import ask
 from aspenfs.host import strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 

@@ -6,13 +6,13 @@ from typing import Any, NamedTuple
 
 import click
 
+from aspenfs.access.cli.requests import ask
 from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.secrets.cli.api import field_option, raw_option, read_fields, show
 from aspenfs.features.secrets.cli.completion import SecretPath
-from aspenfs.features.secrets.cli.requests import ask
 
 
 class Secret(NamedTuple):

@@ -13,9 +13,9 @@ from typing import Final
 
 import click
 
+from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
-from aspenfs.features.secrets.cli.requests import ask
 
 _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.kv",

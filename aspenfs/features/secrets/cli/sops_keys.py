@@ -12,9 +12,9 @@ from pathlib import Path
 import click
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.age import file as age
-from aspenfs.features.secrets.core.age import keys
-from aspenfs.features.secrets.core.sops.metadata import MasterKey
+from aspenfs.crypto.age import file as age
+from aspenfs.crypto.age import keys
+from aspenfs.crypto.sops.metadata import MasterKey
 from aspenfs.host import user_files
 
 PLACES_HELP = """\b

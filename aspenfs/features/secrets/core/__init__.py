@@ -1,5 +1,1 @@
-"""The rules of the secrets engine, modelled on Vault: sealed storage, KV, transit, PKI, policies and tokens.
-
-Start with `router.py`, which authenticates, authorizes and audits each request. Nothing in this folder
-touches a file, a socket, the system clock or the mount. See docs/dev/design/secrets.md.
-"""
+"""The secrets engines: KV, transit, PKI, SSH, and the keys of kv/ by policy. `engines.py` lists them."""

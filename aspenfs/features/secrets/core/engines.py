@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from aspenfs.features.secrets.core.engine_types import EngineType
+from aspenfs.access.core.engine_types import EngineType
+from aspenfs.access.core.router import AccessCore
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.pki import PkiEngine
 from aspenfs.features.secrets.core.plain_keys import MOUNT, PlainKeys
-from aspenfs.features.secrets.core.router import AccessCore
 from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.state_machine.levels import SSH_ENGINE

@@ -9,18 +9,12 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aspenfs import errors, limits
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.listing import names_below, raw_names
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
-from aspenfs.features.secrets.core.listing import names_below, raw_names
-from aspenfs.features.secrets.core.mounts import EngineMount
-from aspenfs.features.secrets.core.request import (
-    DONE,
-    JSON,
-    SecretsOperation,
-    SecretsRequest,
-    SecretsResponse,
-)
-from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record, delete, put

@@ -1,1 +1,1 @@
-"""The processes, background tasks, events and control methods of the secrets engine."""
+"""The events of secrets."""

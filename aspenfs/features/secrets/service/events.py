@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.access.core.mounts import STORAGE_BYTES, EngineMount
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.storage import ENTRIES
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.features.secrets.core.kv.rows import METADATA, VALUES
-from aspenfs.features.secrets.core.mounts import STORAGE_BYTES, EngineMount
-from aspenfs.features.secrets.core.router import AccessCore
-from aspenfs.features.secrets.core.storage import ENTRIES
 from aspenfs.state_machine.journal import Change, JournalEntry
 
 _PATH_AT: Final = len(ENTRIES) + STORAGE_BYTES

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer
-from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.access.core.request import SecretsEngine, SecretsOperation
+from aspenfs.access.core.router import Authorizer
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.seams import Clock
 from aspenfs.vfs.bytes_file import BytesFile

@@ -13,12 +13,12 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.access.core.request import NO_DATA, SecretsOperation
+from aspenfs.access.core.router import Authorizer
+from aspenfs.access.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
-from aspenfs.features.secrets.core.request import NO_DATA, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer
-from aspenfs.features.secrets.core.storage import VALUE_BYTES_MAX
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,

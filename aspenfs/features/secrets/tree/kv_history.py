@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.kv.engine import METADATA_FIELDS, KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
-from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     NamePager,

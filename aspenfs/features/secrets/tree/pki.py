@@ -17,9 +17,9 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     NamePager,

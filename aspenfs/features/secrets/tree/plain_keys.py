@@ -5,10 +5,10 @@ from functools import partial
 from itertools import islice
 
 from aspenfs import errors, limits
+from aspenfs.access.core.request import ExactPath, SecretsOperation
+from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
-from aspenfs.features.secrets.core.request import ExactPath, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,

@@ -18,10 +18,10 @@ from typing import Final
 from cryptography.hazmat.primitives import serialization
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.pki.keys import KeyKind
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.core.ssh import keys
 from aspenfs.features.secrets.core.ssh.engine import AUTHORITY, ROLES, SshEngine
 from aspenfs.features.secrets.tree.engine_view import (

@@ -10,8 +10,8 @@ import stat
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.secrets.tree.engine_view import EngineView, NamePager, ViewStat, directory, fixed_names
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile

@@ -21,8 +21,8 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     NamePager,

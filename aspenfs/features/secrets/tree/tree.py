@@ -19,17 +19,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.auth.policy import Acl
+from aspenfs.access.core.policies.policy import Acl
+from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.features.secrets.core.revision_cache import RevisionCache
-from aspenfs.features.secrets.core.router import (
-    AccessCore,
-    Authorizer,
-    CallerCredentials,
-    anonymous_identity,
-)
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text

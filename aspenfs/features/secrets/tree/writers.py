@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.access.core.router import Authorizer
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile

@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.auth.jwt.method import JwtMethod
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
+from aspenfs.access.core.logins.jwt.method import JwtMethod
+from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.features.site.web.visit import Visit
 
 CALLBACK: Final = "sign-in/oidc/"  # and the name of the mount

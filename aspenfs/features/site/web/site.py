@@ -20,9 +20,9 @@ from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.auth.jwt.oidc import STATE_S
-from aspenfs.features.secrets.core.auth.tokens import DISABLED
-from aspenfs.features.secrets.core.router import AccessCore, CallerCredentials
+from aspenfs.access.core.logins.jwt.oidc import STATE_S
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.core.tokens.tokens import DISABLED
 from aspenfs.features.site.web.logins import CALLBACK, PageLogins
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies

@@ -13,9 +13,9 @@ from typing import Any, Final
 from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import JSON, CallerIdentity, SecretsOperation
-from aspenfs.features.secrets.core.router import AccessCore
-from aspenfs.features.secrets.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.web.token_api import PREFIX, ApiExchange, Permit, TokenApi, check_fields, encode
 from aspenfs.features.topics.core import model
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import MessageDelivery, TopicMessage, check_number

@@ -10,8 +10,8 @@ import trio
 from starlette.exceptions import HTTPException
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import Visit, WebPage
 from aspenfs.features.topics.core.catalog import TopicCatalog

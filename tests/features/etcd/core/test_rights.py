@@ -3,10 +3,10 @@
 import random
 from itertools import product
 
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, AclRule
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.etcd.core.rights import on_keys
-from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
-from aspenfs.features.secrets.core.auth.rules import CAPABILITIES, DENY, AclRule
-from aspenfs.features.secrets.core.request import SecretsOperation
 
 READ = SecretsOperation.READ
 WORDS = ["".join(letters) for size in range(5) for letters in product("ab/", repeat=size)]

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.tokens import personal_tokens
 from aspenfs.features.forge.core.ports import ROOT_USER
-from aspenfs.features.secrets.core.auth import personal_tokens
 from tests.support.forge.accounts import Office
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import Place, believing, new_key, rule, suspend_commits  # noqa: F401 – a fixture

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.control.command import Call
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.history import GitHistory
@@ -19,7 +20,6 @@ from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.rpc import forge_commands
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.smart.router import routes
-from aspenfs.features.secrets.core.auth.token_rows import Token
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker

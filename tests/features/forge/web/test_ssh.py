@@ -18,6 +18,8 @@ import trio.testing
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from aspenfs import errors
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.ssh_keys import read_key
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.refs import reflog
@@ -26,8 +28,6 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
-from aspenfs.features.secrets.core.identity.index import IdentityIndex
-from aspenfs.features.secrets.core.identity.ssh_keys import read_key
 from aspenfs.features.secrets.core.ssh import keys
 from tests.support.forge.gits import commit, run
 from tests.support.forge.packs import pack_of

@@ -15,10 +15,10 @@ from ruamel.yaml import YAML
 
 from aspenfs.features.secrets.cli.sops_files import memory_directory
 from aspenfs.features.secrets.cli.sops_keys import unwrap
-from tests.features.secrets.core.sops.sealing import KEYS, RECIPIENTS, VECTORS, original, sealed
 from tests.support.control.calling import USAGE, Aspen
 from tests.support.mount import forking
 from tests.support.mount.mounting import BIN, ROOT
+from tests.support.secrets.sops_sealing import KEYS, RECIPIENTS, VECTORS, original, sealed
 from tests.support.waiting import wait_for
 
 PLAIN = "# The database\ndb:\n  user: app\n  password: hunter2   # change it\nport: 5432\n"

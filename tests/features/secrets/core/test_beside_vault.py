@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.features.secrets.web.vault import VaultApi
+from aspenfs.access.web.vault import VaultApi
 from aspenfs.host.system import SystemEntropy
 from aspenfs.web.connection import HttpPeer
 from tests.support.forge.hosted import in_trio

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.router import CallerCredentials
-from aspenfs.features.secrets.core.seal.keyring import Keyring
+from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.transit.batch import BatchTask
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import ROOT, Secrets
@@ -48,7 +48,7 @@ async def test_users_keep_their_own_rights_when_caches_and_table_are_full(
         ("policy_store.ACLS_KEPT", 1),
         ("users.USERS_MAX", 3),
     ):
-        monkeypatch.setattr(f"aspenfs.features.secrets.core.auth.{name}", limit)
+        monkeypatch.setattr(f"aspenfs.access.core.logins.{name}", limit)
     secrets = await Secrets().init()
     for uid in (1, 2):
         policy = f'path "secret/data/{uid}" {{ capabilities = ["create", "update"] }}'

@@ -7,17 +7,17 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.maintenance import SecretsMaintenance
+from aspenfs.access.core.storage import SealedStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
-from aspenfs.features.secrets.core.storage import SealedStorage
 from aspenfs.features.secrets.core.transit import key_import
-from tests.features.secrets.core.auth.leases import subject
 from tests.features.secrets.core.pki.place import Place
 from tests.features.secrets.core.transit.api import Api, b64, slow, vault_backup
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import ask, bench
 from tests.support.secrets.faults import Contested
+from tests.support.secrets.leases import subject
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 REFUSALS = (errors.AccessDenied, errors.Conflict, errors.InvalidArgument, errors.NotFound)

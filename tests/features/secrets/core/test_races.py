@@ -8,19 +8,19 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.audit.records import PathHashes
+from aspenfs.access.core.audit.records import PathHashes
+from aspenfs.access.core.mounts import EngineMount, MountTable
+from aspenfs.access.core.storage import SealedStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import SecretValue
-from aspenfs.features.secrets.core.mounts import EngineMount, MountTable
-from aspenfs.features.secrets.core.storage import SealedStorage
-from tests.features.secrets.core.auth import leases, tokens
 from tests.features.secrets.core.kv.api import METADATA, VALUES
-from tests.features.secrets.core.sops.sealing import RECIPIENTS
 from tests.features.secrets.core.transit.api import b64, vault_backup
 from tests.support.forge.hosted import in_trio
+from tests.support.secrets import leases, tokens
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import Bench, ask, bench, run
 from tests.support.secrets.faults import Contested
+from tests.support.secrets.sops_sealing import RECIPIENTS
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
 

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.seal.keyring import Keyring
+from aspenfs.access.core.seal.keyring import Keyring
 from aspenfs.features.site.web.process import PAGE_BYTES_MAX
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies

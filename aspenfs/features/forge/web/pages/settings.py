@@ -9,6 +9,7 @@ from urllib.parse import quote
 from starlette.responses import Response
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.names import HEADS, check_repository, printable_ref
 from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, change_settings
@@ -17,7 +18,6 @@ from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.pages.account import REFUSALS, requester_of, words_in
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
-from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page, number, redirect
 
 

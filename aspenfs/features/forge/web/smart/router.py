@@ -7,13 +7,13 @@ from typing import Final
 from starlette.routing import BaseRoute, Match, Route
 
 from aspenfs import errors
+from aspenfs.access.web.envelope import status_of
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
 from aspenfs.features.forge.web.smart import checks, lfs, receive_pack, upload_pack
 from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
-from aspenfs.features.secrets.web.envelope import status_of
 from aspenfs.web.worker import Receive, Scope, Send
 
 Handler = Callable[[HttpExchange, authentication.Visitor, Repository], Awaitable[None]]

@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web.smart.exchange import reason
@@ -19,8 +21,6 @@ from aspenfs.features.forge.web.smart.receive_pack import renamed_note
 from aspenfs.features.forge.web.ssh import lfs_transfer
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.features.forge.web.ssh.transfers import GitTransfers
-from aspenfs.features.secrets.core.identity.index import IdentityIndex
-from aspenfs.features.secrets.core.identity.ssh_keys import fingerprint_of
 from aspenfs.host import descriptors
 
 log = logging.getLogger(__name__)

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.web.envelope import status_of
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.lfs.pointers import Pointer, check_pointer
@@ -21,7 +22,6 @@ from aspenfs.features.forge.web.downloads import send_range
 from aspenfs.features.forge.web.smart import lfs
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.ssh.session import SshSession
-from aspenfs.features.secrets.web.envelope import status_of
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
 from aspenfs.state_machine import levels
 

@@ -6,11 +6,11 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service import ssh_certificates
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.web import authentication
-from aspenfs.features.secrets.core.identity.ssh_keys import fingerprint_of
 from aspenfs.limits import KIB
 
 HELLO_BYTES_MAX: Final = 32 * KIB  # a certificate and a command

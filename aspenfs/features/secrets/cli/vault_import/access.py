@@ -16,6 +16,9 @@ from graphlib import TopologicalSorter
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core import routes
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.schema import RouteMatch
 from aspenfs.features.secrets.cli.vault_import.importer import (
     DEFAULT_TTL_S,
     DIFFERS,
@@ -31,9 +34,6 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
 )
 from aspenfs.features.secrets.cli.vault_import.policies import PolicyPlan
 from aspenfs.features.secrets.cli.vault_import.source import CONNECTIONS_MAX, Refused, SourceVault
-from aspenfs.features.secrets.core import routes
-from aspenfs.features.secrets.core.request import JSON, SecretsOperation
-from aspenfs.features.secrets.core.schema import RouteMatch
 from aspenfs.features.secrets.core.ssh import engine as ssh
 
 # Runs the import of one item, and records its result under a kind and a path.

@@ -13,11 +13,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import JSON
 from aspenfs.client.connection import ControlClient
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
-from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.kv.rows import check_path
-from aspenfs.features.secrets.core.request import JSON
 from aspenfs.features.secrets.core.transit.backup import write_backup
 from aspenfs.features.secrets.core.transit.keys import KeyVersion, TransitKey
 from aspenfs.features.secrets.core.transit.vault_export import export_kind, read_export

@@ -20,6 +20,11 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core.policies import hcl, rules
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.policies.policy_store import NAME_BYTES_MAX
+from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, AclRule
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.secrets.cli.vault_import.importer import (
     DIFFERS,
     FAILED,
@@ -29,11 +34,6 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     UNCHANGED,
     ImportResult,
 )
-from aspenfs.features.secrets.core.auth import hcl, rules
-from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
-from aspenfs.features.secrets.core.auth.policy_store import NAME_BYTES_MAX
-from aspenfs.features.secrets.core.auth.rules import CAPABILITIES, DENY, AclRule
-from aspenfs.features.secrets.core.request import SecretsOperation
 
 DEFAULT: Final = "default"
 _STAND_IN: Final = "# A stand-in by `aspen secrets import`: replace it by the real policy. Checksum: "

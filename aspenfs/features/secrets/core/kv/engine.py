@@ -8,11 +8,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
-from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretMetadata, SecretValue, VersionMetadata
-from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
-from aspenfs.features.secrets.core.request import (
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import (
     DONE,
     JSON,
     CallerIdentity,
@@ -20,8 +17,11 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
+from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretMetadata, SecretValue, VersionMetadata
+from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
 from aspenfs.seams import Clock
 
 CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata,

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
 from aspenfs.features.secrets.core.kv.rows import (
     METADATA,
     SecretMetadata,

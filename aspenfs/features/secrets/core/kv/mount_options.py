@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.engine_types import Options
+from aspenfs.access.core.engine_types import Options
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import SecretsEngine
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
-from aspenfs.features.secrets.core.mounts import EngineMount
-from aspenfs.features.secrets.core.request import SecretsEngine
-from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.seams import Clock
 from aspenfs.state_machine.levels import KV_VERSION_1
 from aspenfs.state_machine.store import Store

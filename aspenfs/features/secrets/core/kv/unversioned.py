@@ -9,10 +9,8 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretValue, StoredFields
-from aspenfs.features.secrets.core.kv.versions import VersionStore
-from aspenfs.features.secrets.core.request import (
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import (
     DONE,
     JSON,
     SecretLease,
@@ -20,8 +18,10 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.features.secrets.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
-from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretValue, StoredFields
+from aspenfs.features.secrets.core.kv.versions import VersionStore
 from aspenfs.seams import Clock
 
 _LIST: Final = Fields("after limit", read_snapshot_id="")

@@ -8,7 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors, limits
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import JSON, SecretsResponse
+from aspenfs.access.core.storage import EngineStorage, StorageEntry
 from aspenfs.features.secrets.core.kv.rows import (
     CONFIG,
     EXPIRIES,
@@ -22,8 +24,6 @@ from aspenfs.features.secrets.core.kv.rows import (
     split_expiry,
     value_row,
 )
-from aspenfs.features.secrets.core.request import JSON, SecretsResponse
-from aspenfs.features.secrets.core.storage import EngineStorage, StorageEntry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 from aspenfs.state_machine.retry import Retry

@@ -12,9 +12,9 @@ from cryptography import x509
 from cryptography.x509.oid import AuthorityInformationAccessOID as Access
 
 from aspenfs import errors
+from aspenfs.crypto.pem import has_signed
 from aspenfs.features.secrets.core.pki import constraints
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, load_trusted
-from aspenfs.features.secrets.core.pki.pem import has_signed
 from aspenfs.features.secrets.core.pki.state import Issuer, IssuerUrls, PkiKey, PkiState
 
 DEFAULT: Final = "default"

@@ -7,11 +7,11 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.state import CrlConfig, IssuerUrls, PkiState
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
 
 URL_FIELDS: Final = (
     "issuing_certificates",

@@ -10,9 +10,12 @@ from typing import Any, Final
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.engine_types import SpecialPaths
-from aspenfs.features.secrets.core.executor import Executor, run_inline
-from aspenfs.features.secrets.core.mounts import Tuning
+from aspenfs.access.core.engine_types import SpecialPaths
+from aspenfs.access.core.executor import Executor, run_inline
+from aspenfs.access.core.mounts import Tuning
+from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki import (
     config,
     fetch,
@@ -30,9 +33,6 @@ from aspenfs.features.secrets.core.pki import (
 )
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.schemas import DEFAULT_ISSUER
-from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route
-from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.seams import Clock, Entropy
 
 # Gets the mount, the request, and the parameters of the path in their order.

@@ -10,12 +10,13 @@ from typing import Any, Final
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.pki import crl, issuers, output_formats, pem, revocation
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
+from aspenfs.crypto import pem
+from aspenfs.features.secrets.core.pki import crl, issuers, output_formats, revocation
 from aspenfs.features.secrets.core.pki.authority import DEFAULT, PkiAuthority, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.issuers import revocation_times
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.state import Issuer
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
 
 NOTHING: Final = SecretsResponse(status=204, body=b"")
 _CERTIFICATE: Final = "application/pkix-cert"

@@ -12,7 +12,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import unused
 from aspenfs.features.secrets.core.pki import (
     authority,
     certificates,
@@ -30,8 +32,6 @@ from aspenfs.features.secrets.core.pki.keys import PrivateKey
 from aspenfs.features.secrets.core.pki.lifetime import LifetimeLimits, rfc3339, validity
 from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_text
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiKey, PkiState
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.schema import unused
 
 NO_URLS: Final = (
     "config/urls is empty: certificates of this issuer will not say where its CRL and OCSP answers are"

@@ -15,15 +15,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.pki import keys, pem, state
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import unused
+from aspenfs.crypto import pem
+from aspenfs.features.secrets.core.pki import keys, state
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority
 from aspenfs.features.secrets.core.pki.generate import NO_URLS
 from aspenfs.features.secrets.core.pki.issuers import checked_name
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiKey, PkiState
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.schema import unused
 
 _CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _IGNORED_LABELS: Final = ("X509 CRL", "CRL", "EC PARAMETERS", "CERTIFICATE REQUEST", "DH PARAMETERS")

@@ -12,7 +12,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import unused
+from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki import (
     certificates,
     constraints,
@@ -20,7 +23,6 @@ from aspenfs.features.secrets.core.pki import (
     keys,
     lifetime,
     output_formats,
-    pem,
     role_checks,
     sans,
 )
@@ -31,8 +33,6 @@ from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_text
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.schema import unused
 
 _ANY_KEY: Final = PkiRole(key_type="any")
 

@@ -14,13 +14,15 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretLease, SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import unused
+from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki import (
     certificates,
     constraints,
     keys,
     output_formats,
-    pem,
     role_checks,
     roles,
     sans,
@@ -33,8 +35,6 @@ from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_text
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
-from aspenfs.features.secrets.core.request import SecretLease, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.schema import unused
 
 _VERBATIM: Final = PkiRole(key_type="any", server_flag=False, client_flag=False)
 

@@ -11,13 +11,14 @@ from typing import Any, Final
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.pki import config, pem, state
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import DONE, SecretsRequest, SecretsResponse
+from aspenfs.crypto import pem
+from aspenfs.features.secrets.core.pki import config, state
 from aspenfs.features.secrets.core.pki.authority import DEFAULT, PkiAuthority
 from aspenfs.features.secrets.core.pki.lifetime import rfc3339
 from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_text
 from aspenfs.features.secrets.core.pki.state import USAGES, Issuer, PkiState
-from aspenfs.features.secrets.core.request import DONE, SecretsRequest, SecretsResponse
 
 _BEHAVIORS: Final = ("err", "truncate", "permit")
 _NAME: Final = re.compile(r"\w([\w.-]*\w)?", re.ASCII)

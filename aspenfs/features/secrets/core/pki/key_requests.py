@@ -6,7 +6,8 @@ from dataclasses import replace
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import DONE, SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.pki import issuers, state
 from aspenfs.features.secrets.core.pki.authority import DEFAULT, PkiAuthority
 from aspenfs.features.secrets.core.pki.issuers import checked_name
@@ -14,7 +15,6 @@ from aspenfs.features.secrets.core.pki.keys import kind
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.output_formats import chosen_format, private_key, unused_key_format
 from aspenfs.features.secrets.core.pki.state import PkiKey, PkiState
-from aspenfs.features.secrets.core.request import DONE, SecretsRequest, SecretsResponse
 
 
 async def list_keys(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.pki.pem import UNREADABLE
+from aspenfs.crypto.pem import UNREADABLE
 
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
 Hash = hashes.SHA256 | hashes.SHA384 | hashes.SHA512

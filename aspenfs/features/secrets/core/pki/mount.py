@@ -23,14 +23,14 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.executor import Executor
-from aspenfs.features.secrets.core.mounts import Tuning
+from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.mounts import Tuning
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki import keys, roles, state
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
 from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.state import PkiState
-from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.retry import Retry

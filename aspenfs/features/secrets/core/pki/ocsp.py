@@ -16,11 +16,11 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import ocsp
 
+from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.pki import config, der, keys, lifetime, revocation
 from aspenfs.features.secrets.core.pki.authority import DEFAULT, PkiAuthority, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_path
 from aspenfs.features.secrets.core.pki.state import Issuer
-from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 
 REQUEST_BYTES_MAX: Final = 2048  # an ordinary one has less than 100
 _TYPE: Final = "application/ocsp-response"

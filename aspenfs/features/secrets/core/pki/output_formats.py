@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.pki import pem
+from aspenfs.access.core import fields
+from aspenfs.access.core.schema import unused
+from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of
-from aspenfs.features.secrets.core.schema import unused
 
 _FORMATS: Final = ("pem", "der", "pem_bundle")
 

@@ -20,8 +20,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.pki import issuers, keys, pem, state
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
+from aspenfs.crypto import pem
+from aspenfs.crypto.pem import has_signed
+from aspenfs.features.secrets.core.pki import issuers, keys, state
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.issuers import revocation_times
 from aspenfs.features.secrets.core.pki.mount import (
@@ -32,9 +35,7 @@ from aspenfs.features.secrets.core.pki.mount import (
     serial_path,
     serial_text,
 )
-from aspenfs.features.secrets.core.pki.pem import has_signed
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiState
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
 
 _GRACE_S: Final = 2  # leases count whole seconds
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.auth import rules
+from aspenfs.access.core.policies import rules
+from aspenfs.access.core.request import CallerIdentity
 from aspenfs.features.secrets.core.pki import names
 from aspenfs.features.secrets.core.pki.keys import KeyKind
 from aspenfs.features.secrets.core.pki.names import for_message, glob
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import Address, CertificateNames, networks, other_names
-from aspenfs.features.secrets.core.request import CallerIdentity
 
 _TEMPLATE: Final = re.compile(r"\{\{\s*(identity\.(?:entity\.metadata\.([\w-]+)|[^{}\s]+))\s*\}\}")
 _PLAIN: Final = re.compile(r"[\w.@+-]+", re.ASCII)  # nothing that means something in a pattern, path or URL

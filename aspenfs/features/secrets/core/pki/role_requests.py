@@ -1,14 +1,14 @@
 """Handlers that list, read, write and delete roles."""
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import DONE, SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import unused
 from aspenfs.features.secrets.core.pki import roles
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority
 from aspenfs.features.secrets.core.pki.issuers import is_name
 from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
 from aspenfs.features.secrets.core.pki.roles import PkiRole
-from aspenfs.features.secrets.core.request import DONE, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.schema import unused
 
 
 async def list_roles(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:

@@ -16,13 +16,13 @@ from typing import Any, Final
 import msgpack
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
+from aspenfs.access.core import fields
+from aspenfs.access.core.request import SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.pki import crl, lifetime
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
 from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
 from aspenfs.features.secrets.core.pki.revocation import CrlHead, RevocationRecord
 from aspenfs.features.secrets.core.pki.state import PkiState, from_known_fields
-from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
 
 _ROW: Final = "tidy"
 _CONFIG_ROW: Final = "config/auto-tidy"

@@ -13,22 +13,16 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.engine_types import SpecialPaths
-from aspenfs.features.secrets.core.executor import Executor
-from aspenfs.features.secrets.core.mounts import Tuning
+from aspenfs.access.core import fields
+from aspenfs.access.core.engine_types import SpecialPaths
+from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.mounts import Tuning
+from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route, unused
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of, load_trusted, new_key, to_pkcs8
-from aspenfs.features.secrets.core.request import (
-    DONE,
-    JSON,
-    SecretsOperation,
-    SecretsRequest,
-    SecretsResponse,
-)
-from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route, unused
 from aspenfs.features.secrets.core.ssh import keys, roles
 from aspenfs.features.secrets.core.ssh.roles import CertificateRequest, SshRole
-from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.seams import Clock, Entropy
 
 AUTHORITY: Final = "ca"

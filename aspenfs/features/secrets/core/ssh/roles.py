@@ -10,12 +10,12 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core import fields
-from aspenfs.features.secrets.core.auth import rules
-from aspenfs.features.secrets.core.mounts import Tuning
+from aspenfs.access.core import fields
+from aspenfs.access.core.mounts import Tuning
+from aspenfs.access.core.policies import rules
+from aspenfs.access.core.request import JSON, CallerIdentity
+from aspenfs.access.core.schema import listed
 from aspenfs.features.secrets.core.pki.keys import KeyKind, kind_of
-from aspenfs.features.secrets.core.request import JSON, CallerIdentity
-from aspenfs.features.secrets.core.schema import listed
 from aspenfs.features.secrets.core.ssh import keys
 
 NO_OTP: Final = (

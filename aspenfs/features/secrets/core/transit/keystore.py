@@ -10,8 +10,8 @@ from itertools import islice, takewhile
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.executor import Executor
-from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.transit.keys import (
     ID_BYTES,
     KEYS,

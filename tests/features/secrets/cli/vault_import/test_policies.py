@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.secrets.cli.vault_import.policies import PolicyPlan, SourcePolicy
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
-from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
-from aspenfs.features.secrets.core.request import SecretsOperation
 from tests.features.secrets.cli.vault_import.destination import Node, outcomes, rule
 from tests.support.sizes import sized
 

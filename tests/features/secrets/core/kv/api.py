@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from aspenfs.access.core.request import SecretsResponse
+from aspenfs.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.engine import KvEngine
-from aspenfs.features.secrets.core.request import SecretsResponse
-from aspenfs.features.secrets.core.storage import ENTRIES
 from tests.support.secrets.engines import Bench, ask, bench
 
 VERSIONS: dict[str, Any] = {

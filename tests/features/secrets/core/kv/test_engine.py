@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsResponse
+from aspenfs.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.engine import merged
-from aspenfs.features.secrets.core.request import SecretsResponse
-from aspenfs.features.secrets.core.storage import ENTRIES
 from tests.features.secrets.core.kv.api import Kv
 from tests.support.secrets.engines import run
 

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv import engine
-from aspenfs.features.secrets.core.request import SecretsOperation
-from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.state_machine.levels import KV_VERSION_1
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets

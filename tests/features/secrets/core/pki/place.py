@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import NameOID
 
+from aspenfs.access.core.request import ROOT, CallerIdentity, SecretsResponse
 from aspenfs.features.secrets.core.pki import PkiEngine
-from aspenfs.features.secrets.core.request import ROOT, CallerIdentity, SecretsResponse
 from tests.support.secrets.engines import Bench, ask, bench
 
 JSON = Mapping[str, Any]

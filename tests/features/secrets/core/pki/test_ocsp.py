@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import ocsp
 from cryptography.x509.ocsp import OCSPCertStatus, OCSPResponseStatus
 
-from aspenfs.features.secrets.core.request import SecretsResponse
+from aspenfs.access.core.request import SecretsResponse
 from tests.features.secrets.core.pki.place import Place, certificate
 from tests.support.secrets.engines import run
 

@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.serialization import (
 from aspenfs import errors
 from aspenfs.features.secrets.core.pki import tidy
 from aspenfs.features.secrets.core.pki.sans import NAMES_MAX
-from tests.features.secrets.core.auth.storages import Stops
 from tests.features.secrets.core.pki.place import Place, certificate, csr
 from tests.support.secrets.engines import run
+from tests.support.secrets.storages import Stops
 
 NAME, OID = "a.example.com", x509.ObjectIdentifier("1.2.3")
 LEAF = {"common_name": NAME}

@@ -17,7 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.pki import der, keys, pem
+from aspenfs.crypto import pem
+from aspenfs.features.secrets.core.pki import der, keys
 from tests.features.secrets.core.pki.place import csr
 
 CSR = csr("www.example.com")

@@ -8,10 +8,10 @@ import trio
 from cryptography import x509
 
 from aspenfs import errors
+from aspenfs.access.core.storage import SealedStorage, StorageEntry
 from aspenfs.features.secrets.core.pki import PkiEngine, revocation
 from aspenfs.features.secrets.core.pki.authority import key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.mount import serial_path
-from aspenfs.features.secrets.core.storage import SealedStorage, StorageEntry
 from tests.features.secrets.core.pki.place import Place, certificate
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.engines import run

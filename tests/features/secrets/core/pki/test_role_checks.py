@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from aspenfs import errors
+from aspenfs.access.core.request import ROOT, CallerIdentity
 from aspenfs.features.secrets.core.pki import der
-from aspenfs.features.secrets.core.request import ROOT, CallerIdentity
 from tests.features.secrets.core.pki.place import Place, certificate, csr
 from tests.support.secrets.engines import run
 

@@ -7,8 +7,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import CallerIdentity, Person
-from aspenfs.features.secrets.core.router import CallerCredentials
+from aspenfs.access.core.request import CallerIdentity, Person
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.secrets.core.ssh import keys
 from tests.features.secrets.tree.user import as_root
 from tests.support.forge.hosted import in_trio

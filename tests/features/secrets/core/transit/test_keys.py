@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.request import DONE
+from aspenfs.access.core.request import DONE
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.engines import ask, run

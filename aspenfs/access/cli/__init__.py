@@ -1,0 +1,1 @@
+"""The commands `aspen login`, `aspen identity` and `aspen audit`."""

@@ -1,0 +1,253 @@
+"""`aspen identity`: lists, links and disables entities by name, through the routes below identity/."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from aspenfs.access.cli.requests import ask
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
+
+
+@click.group(
+    epilog=f"""\b
+Try:
+  aspen identity link ann unix:ann userpass:ann     one person, two ways in
+  aspen identity group developers --add ann         @developers in the forge
+  aspen identity group ops --alias oidc:operations  members by a claim
+  aspen identity disable ann                        ends all her access
+
+WHO is an entity's name or id, or an alias as METHOD:NAME, where METHOD is the path below auth/.
+
+{EXIT_CODES_HELP}"""
+)
+def identity() -> None:
+    """The people and machines behind logins, and their groups."""
+
+
+def _alias(settings: GlobalOptions, given: str) -> tuple[str, str]:
+    """Returns the mount accessor and the name of METHOD:NAME. Raises Failure if there is no such method."""
+    method, _, name = given.partition(":")
+    methods = ask(settings, "read", "sys/auth")["data"]
+    if not name or f"{method}/" not in methods:
+        known = ", ".join(path.rstrip("/") for path in methods)
+        raise Failure(f"{given!r} is not METHOD:NAME", advice=f"the methods are {known}")
+    return methods[f"{method}/"]["accessor"], name
+
+
+def _lookup(settings: GlobalOptions, kind: str, **wanted: str) -> Mapping[str, Any]:
+    return ask(settings, "update", f"identity/lookup/{kind}", wanted)["data"] or {}
+
+
+def _by_alias(settings: GlobalOptions, given: str) -> Mapping[str, Any]:
+    accessor, name = _alias(settings, given)
+    return _lookup(settings, "entity", alias_mount_accessor=accessor, alias_name=name)
+
+
+def _find(settings: GlobalOptions, who: str) -> Mapping[str, Any]:
+    found = _lookup(settings, "entity", name=who) or _lookup(settings, "entity", id=who)
+    return found or (_by_alias(settings, who) if ":" in who else {})
+
+
+def _entity(settings: GlobalOptions, who: str) -> Mapping[str, Any]:
+    if found := _find(settings, who):
+        return found
+    raise Failure(
+        f"there is no identity {who!r}",
+        advice="`aspen identity list` shows them; `aspen identity link NAME METHOD:NAME` makes one",
+    )
+
+
+def _aliases(entity: Mapping[str, Any]) -> list[str]:
+    """Returns an entity's aliases as METHOD:NAME. That of an AppRole is its role ID, which is not shown."""
+    return [
+        alias["mount_path"].removeprefix("auth/").rstrip("/")
+        + ("" if alias["mount_type"] == "approle" else f":{alias['name']}")
+        for alias in entity["aliases"]
+    ]
+
+
+def _printable(text: str) -> str:
+    """Returns a text that a login may have chosen in a form that is safe for a terminal."""
+    return text if text.isprintable() else ascii(text)
+
+
+@identity.command("list")
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, as_json: bool) -> None:
+    """List all entities with their aliases."""
+    try:
+        info = ask(settings, "list", "identity/entity/id")["data"]["key_info"]
+    except Failure as failure:
+        if failure.name != "NotFound":
+            raise
+        info = {}
+    entities = sorted(({"id": id_, **one} for id_, one in info.items()), key=lambda one: one["name"])
+    if as_json:
+        print_json(entities)
+        return
+    width = max((len(one["name"]) for one in entities), default=0)
+    for one in entities:
+        state = "disabled" if one["disabled"] else "enabled"
+        click.echo(f"{one['name']:<{width}}  {state:<8}  {_printable(' '.join(_aliases(one)))}".rstrip())
+
+
+@identity.command()
+@click.argument("who")
+@json_option
+@click.pass_obj
+def show(settings: GlobalOptions, who: str, as_json: bool) -> None:
+    """Show the aliases, groups and policies of WHO."""
+    entity = _entity(settings, who)
+    groups = [_lookup(settings, "group", id=id_) for id_ in entity["group_ids"]]
+    if as_json:
+        print_json({**entity, "groups": sorted(group["name"] for group in groups)})
+        return
+    lines = {
+        "name": [entity["name"]],
+        "id": [entity["id"]],
+        "state": ["disabled" if entity["disabled"] else "enabled"],
+        "aliases": _aliases(entity),
+        "groups": sorted(group["name"] for group in groups),
+        "policies": sorted({policy for one in (entity, *groups) for policy in one["policies"]}),
+        "metadata": [f"{key}={value}" for key, value in (entity["metadata"] or {}).items()],
+    }
+    for label, values in lines.items():
+        click.echo(f"{label:<8}  {_printable(', '.join(values)) or '-'}")
+
+
+@identity.command()
+@click.argument("who")
+@click.pass_obj
+def disable(settings: GlobalOptions, who: str) -> None:
+    """End all access of WHO at once, on every host. Certificates that were issued stay valid."""
+    entity = _entity(settings, who)
+    ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": True})
+    click.echo(f"{entity['name']} is disabled")
+
+
+@identity.command()
+@click.argument("who")
+@click.pass_obj
+def enable(settings: GlobalOptions, who: str) -> None:
+    """Let WHO in again, also with the tokens that have not ended meanwhile."""
+    entity = _entity(settings, who)
+    ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": False})
+    click.echo(f"{entity['name']} is enabled")
+
+
+@identity.command()
+@click.argument("name")
+@click.argument("aliases", nargs=-1, required=True, metavar="METHOD:NAME...")
+@click.pass_obj
+def link(settings: GlobalOptions, name: str, aliases: tuple[str, ...]) -> None:
+    """Make each login METHOD:NAME the entity NAME, which is created if necessary.
+
+    If such a login has had an entity with a generated name, that is merged into NAME, with its tokens.
+    """
+    holders = {given: _by_alias(settings, given) for given in aliases}
+    entity = _find(settings, name)
+    for given, holder in holders.items():
+        _check_free(settings, entity, given, holder)
+        if holder and holder["id"] != entity.get("id") and holder["name"] != f"entity_{holder['id'][:8]}":
+            raise Failure(
+                f"{given} belongs to {holder['name']}",
+                advice="if they are the same, merge them: `aspen secrets write identity/entity/merge`",
+            )
+        if holder and (holder["policies"] or holder["metadata"]) and holder["id"] != entity.get("id"):
+            raise Failure(
+                f"{given} belongs to {holder['name']}, whose policies and metadata a merge would drop",
+                advice=f"rename it: `aspen secrets write identity/entity/id/{holder['id']} name={name}`",
+            )
+    id_ = (entity or ask(settings, "update", "identity/entity", {"name": name})["data"])["id"]
+    for given in aliases:
+        if not (holder := _by_alias(settings, given)):
+            accessor, alias = _alias(settings, given)
+            wanted = {"canonical_id": id_, "mount_accessor": accessor, "name": alias}
+            ask(settings, "update", "identity/entity-alias", wanted)
+        elif holder["id"] != id_:
+            wanted = {"to_entity_id": id_, "from_entity_ids": [holder["id"]]}
+            ask(settings, "update", "identity/entity/merge", wanted)
+    click.echo(f"{name} is {_printable(', '.join(_aliases(_entity(settings, id_))))}")
+
+
+def _check_free(
+    settings: GlobalOptions, entity: Mapping[str, Any], given: str, holder: Mapping[str, Any]
+) -> None:
+    """Raises Failure if `entity` has another alias in the method of `given`, or no such user exists."""
+    (accessor, name), method = _alias(settings, given), given.partition(":")[0]
+    for alias in entity["aliases"] if entity and entity["id"] != holder.get("id") else ():
+        if alias["mount_accessor"] == accessor:
+            other = _printable(f"{method}:{alias['name']}")
+            advice = f"`aspen identity unlink {other}` removes that"
+            raise Failure(f"{entity['name']} is {other}, and has one alias in each method", advice=advice)
+    if accessor.startswith("userpass_"):
+        _warn_if_missing(settings, f"auth/{method}/users/{name}", f"auth/{method} has no user {name} yet")
+
+
+def _warn_if_missing(settings: GlobalOptions, path: str, warning: str) -> None:
+    try:
+        ask(settings, "read", path)
+    except Failure as failure:
+        if failure.name == "NotFound":
+            click.echo(f"aspen: warning: {_printable(warning)}", err=True)
+
+
+@identity.command()
+@click.argument("alias", metavar="METHOD:NAME")
+@click.pass_obj
+def unlink(settings: GlobalOptions, alias: str) -> None:
+    """Take the login METHOD:NAME from its entity. Its next login creates a new one.
+
+    The tokens that it has got stay with the entity.
+    """
+    if not (entity := _by_alias(settings, alias)):
+        raise Failure(f"no identity is {_printable(alias)}", advice="`aspen identity list` shows the aliases")
+    accessor = _alias(settings, alias)[0]
+    [id_] = (one["id"] for one in entity["aliases"] if one["mount_accessor"] == accessor)
+    ask(settings, "delete", f"identity/entity-alias/id/{id_}")
+    click.echo(f"{entity['name']} is no longer {_printable(alias)}")
+
+
+@identity.command()
+@click.argument("name")
+@click.option("--add", multiple=True, metavar="WHO", help="Make this entity a member.")
+@click.option("--remove", multiple=True, metavar="WHO", help="Take this entity out.")
+@click.option("--alias", metavar="METHOD:NAME", help="Its members are those of this group of a login.")
+@click.option("--policies", metavar="NAME,...", help="Replace the policies that its members get.")
+@click.pass_obj
+def group(
+    settings: GlobalOptions,
+    name: str,
+    add: tuple[str, ...],
+    remove: tuple[str, ...],
+    alias: str | None,
+    policies: str | None,
+) -> None:
+    """Show the group NAME, or create or change it."""
+    if alias and (add or remove):
+        raise click.UsageError("a group has its members from --alias, or from --add and --remove")
+    known, changes = _lookup(settings, "group", name=name), dict[str, Any]()
+    accessor, claimed = _alias(settings, alias) if alias else ("", "")
+    if add or remove:
+        added, removed = ({_entity(settings, who)["id"] for who in some} for some in (add, remove))
+        changes["member_entity_ids"] = sorted({*known.get("member_entity_ids", ()), *added} - removed)
+        changes["type"] = "internal"
+    changes |= {"type": "external"} if alias else {}
+    changes |= {} if policies is None else {"policies": policies}
+    if changes:
+        ask(settings, "update", "identity/group", {"name": name, **changes})
+    if not (known := _lookup(settings, "group", name=name)):
+        raise Failure(f"there is no group {name!r}", advice="create it with --add, --alias or --policies")
+    if alias:
+        wanted = {"canonical_id": known["id"], "mount_accessor": accessor, "name": claimed}
+        ask(settings, "update", "identity/group-alias", {**wanted, "id": known["alias"].get("id", "")})
+        known = _lookup(settings, "group", name=name)
+    members = sorted(_lookup(settings, "entity", id=id_)["name"] for id_ in known["member_entity_ids"])
+    source = _aliases({"aliases": [known["alias"]] if known["alias"] else []})
+    for label, values in {"members": members, "alias": source, "policies": known["policies"]}.items():
+        click.echo(f"{label:<8}  {_printable(', '.join(values)) or '-'}")
+    for policy in known["policies"] if policies else ():
+        _warn_if_missing(settings, f"sys/policies/acl/{policy}", f"there is no policy {policy} yet")

@@ -1,0 +1,251 @@
+"""`aspen login`, `aspen logout`, and `aspen git-credential`, through which git gets the token."""
+
+import getpass
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from aspenfs.access.cli import remote, saved_logins
+from aspenfs.access.cli.saved_logins import SavedLogin
+from aspenfs.console.login_options import LoginOptions, login_options
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    Failure,
+    escape_bytes,
+    failures,
+    format_duration,
+    print_json,
+)
+
+METHODS: Final = ("userpass", "oidc", "jwt", "approle", "cert", "token")
+_LOOKUP: Final = "auth/token/lookup-self"
+_REQUEST_BYTES_MAX: Final = 65_536  # from git
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen login aspen.example.org:8200 --user ann --ca-cert aspen.crt --git
+  aspen login aspen.example.org:8200 --method oidc
+  aspen login aspen.example.org:8200 --method jwt --role ci --proof-env ID_TOKEN
+  aspen login               again, with the address, CA, method and name of the last time
+  aspen login --status
+
+\b
+A password or other proof is asked for, or read from standard input.
+With --json: {{"address", "name", "entity_id", "policies", "accessor", "ttl_s", "renewable"}}.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("address", required=False)
+@click.option("--method", type=click.Choice(METHODS), help="Default: that of the last login, or userpass.")
+@click.option("--user", metavar="NAME", help="For userpass. Default: your name on this host.")
+@login_options
+@click.option(
+    "--ca-cert", type=click.Path(exists=True, dir_okay=False), help="Trust this CA instead of the system's."
+)
+@click.option("--callback-port", type=click.IntRange(1, 65535), default=8250, help="For oidc. Default: 8250.")
+@click.option("--git", "sets_git", is_flag=True, help="Make git use the token for this address.")
+@click.option("--status", is_flag=True, help="Do not log in; show who is logged in.")
+@json_option
+@click.pass_obj
+def login(
+    settings: GlobalOptions,
+    /,
+    address: str | None,
+    method: str | None,
+    user: str | None,
+    ca_cert: str | None,
+    callback_port: int,
+    sets_git: bool,
+    status: bool,
+    as_json: bool,
+    **given: Any,
+) -> None:
+    """Log in at a cluster's HTTP ADDRESS, and keep the token for `aspen secrets` and for git."""
+    with failures():
+        known = _known(address)
+        if status:
+            known = remote.renewed(known, settings.timeout_s)
+            token = remote.send(known, settings.timeout_s, "read", _LOOKUP)["data"]
+        else:
+            known, options = _chosen(known, method, user, ca_cert, LoginOptions(**given))
+            known, token = _log_in(known, options, callback_port, settings.timeout_s)
+            with saved_logins.editing() as saved:
+                saved.current, saved.logins[known.address] = known.address, known
+        _show(known, token, as_json)
+        commands = _git_commands(known)
+        if sets_git:
+            if any(subprocess.run(command, check=False).returncode for command in commands):
+                raise Failure("you are logged in, but git has not taken the settings")
+            click.echo(f"git uses this login for {known.address}", err=True)
+        elif not as_json and not status:
+            click.echo("  for git, run `aspen login --status --git` once, or:")
+            click.echo("\n".join(f"    {shlex.join(command)}" for command in commands))
+
+
+def _known(address: str | None) -> SavedLogin:
+    if (known := saved_logins.load().at(address)) is None:
+        raise Failure("you have not logged in yet", advice="run `aspen login ADDRESS`", name=remote.ENDED)
+    return known
+
+
+def _chosen(
+    last: SavedLogin, method: str | None, user: str | None, ca_cert: str | None, options: LoginOptions
+) -> tuple[SavedLogin, LoginOptions]:
+    """Returns the settings of a new login. What is not given is as in the last login by the same method."""
+    method = method or ("userpass" if user else last.method)
+    if user and method != "userpass":
+        raise click.UsageError(f"--user is for userpass; {method} has none")
+    if method == last.method and options.path in (None, last.path):
+        options = options._replace(path=last.path)
+        if method == "userpass":
+            user = user or last.name
+        else:
+            options = options._replace(role=options.role or last.name)
+        if last.certificate and not options.client_cert:
+            options = options._replace(client_cert=last.certificate[0], client_key=last.certificate[1])
+    options.check(method)
+    name = user or getpass.getuser() if method == "userpass" else options.role
+    trusted = os.path.abspath(ca_cert) if ca_cert else last.ca_cert
+    return SavedLogin(last.address, trusted, options.certificate_files(), method, options.path, name), options
+
+
+def _log_in(
+    known: SavedLogin, options: LoginOptions, port: int, timeout_s: float
+) -> tuple[SavedLogin, Mapping[str, Any]]:
+    """Returns the login with its token, and what is known of the token in the fields of a lookup."""
+    method, mount, send = known.method, options.mount(known.method), partial(remote.send, known, timeout_s)
+    send("read", "sys/seal-status")  # so that nobody types a password for a wrong address
+    source = options.source(method, f"password of {known.name}" if method == "userpass" else "")
+    proof = source.read() if source else ""
+    if method == "token":
+        return _check_token(known, proof.strip(), timeout_s)
+    if method == "oidc":
+        from aspenfs.access.cli import browser_login
+
+        response = browser_login.log_in(send, mount, known.name, port)
+    elif method == "userpass":
+        response = send("update", f"auth/{mount}/login/{known.name}", {"password": proof})
+    else:
+        fields = {
+            "jwt": {"role": known.name, "jwt": proof.strip()},
+            "approle": {"role_id": known.name, "secret_id": proof.strip()},
+            "cert": {"name": known.name},
+        }[method]
+        response = send("update", f"auth/{mount}/login", {name: one for name, one in fields.items() if one})
+    if not (auth := response["auth"]):
+        raise Failure(f"auth/{mount} has given no token")
+    renews = auth["renewable"] and not auth.get("num_uses")  # a renewal would take a use
+    known = remote.with_token(known, auth["client_token"], auth["lease_duration"], renews=renews)
+    if "default" in auth["policies"] and not auth.get("num_uses"):
+        return known, remote.send(known, timeout_s, "read", _LOOKUP)["data"]
+    return known, {**auth, "display_name": known.name or method, "ttl": auth["lease_duration"]}
+
+
+def _check_token(known: SavedLogin, token: str, timeout_s: float) -> tuple[SavedLogin, Mapping[str, Any]]:
+    if not (token.isascii() and token.isprintable()):
+        raise Failure("that is not a token: a token is one word")
+    try:
+        found = remote.send(known._replace(token=token), timeout_s, "read", _LOOKUP)["data"]
+    except Failure as failure:
+        if failure.name == remote.ENDED:
+            raise Failure(f"{known.address} does not know this token", name="AccessDenied") from None
+        raise
+    renews = found["renewable"] and not found["num_uses"]
+    return remote.with_token(known, token, found["ttl"], renews=renews), found
+
+
+def _show(known: SavedLogin, token: Mapping[str, Any], as_json: bool) -> None:
+    policies = sorted({*token["policies"], *(token.get("identity_policies") or ())})
+    if as_json:
+        facts = {"address": known.address, "name": token["display_name"], "policies": policies}
+        same = {name: token[name] for name in ("entity_id", "accessor", "renewable")}
+        print_json(facts | same | {"ttl_s": token["ttl"]})
+        return
+    end = f"ends in {format_duration(token['ttl'])}" if token["ttl"] else "does not end"
+    for line in (
+        f"logged in at {known.address} as {token['display_name']}",
+        f"  policies: {', '.join(policies) or 'none'}",
+        f"  the token {end}" + ("; using it renews it" if known.renews_at_s else ""),
+    ):
+        click.echo(escape_bytes(line.encode("utf-8", "backslashreplace")))
+
+
+def _git_commands(known: SavedLogin) -> list[list[str]]:
+    """Returns the commands that set git up. The empty helper keeps other helpers from storing the token."""
+    program = "aspen" if shutil.which("aspen") else shlex.quote(os.path.abspath(sys.argv[0]))
+    config, helper = ["git", "config", "--global"], f"credential.{known.address}.helper"
+    return [
+        [*config, "--replace-all", helper, ""],
+        [*config, "--add", helper, f"!{program} git-credential"],
+        *([[*config, f"http.{known.address}.sslCAInfo", known.ca_cert]] if known.ca_cert else []),
+    ]
+
+
+@click.command(epilog=EXIT_CODES_HELP)
+@click.argument("address", required=False)
+@click.option("--local", is_flag=True, help="Only forget the token; it stays valid until it ends.")
+@click.pass_obj
+def logout(settings: GlobalOptions, address: str | None, local: bool) -> None:
+    """Revoke and forget the token of the last login, or of that at ADDRESS."""
+    with failures():
+        known = _known(address)
+        if not known.token:
+            click.echo(f"you were not logged in at {known.address}")
+            return
+        try:
+            if not local:
+                remote.send(known, settings.timeout_s, "update", "auth/token/revoke-self")
+        except Failure as failure:
+            if failure.name != remote.ENDED:
+                failure.advice = "the token is not revoked, and is kept; `aspen logout --local` forgets it"
+                raise
+        saved_logins.replace(known, remote.with_token(known, "", 0, renews=False))
+    click.echo(f"logged out of {known.address}")
+
+
+def _why_refused(known: SavedLogin, timeout_s: float) -> Failure:
+    """Returns why the forge has refused a token. Another login would not help a disabled identity."""
+    try:
+        remote.send(known, timeout_s, "read", _LOOKUP)
+    except Failure as failure:
+        if "identity is disabled" in failure.message:
+            return failure
+    return remote.ended(known)
+
+
+@click.command("git-credential")
+@click.argument("action")
+@click.pass_obj
+def git_credential(settings: GlobalOptions, action: str) -> None:
+    """Give git the token of `aspen login`, for the address of that login alone. See gitcredentials(7)."""
+    lines = sys.stdin.buffer.read(_REQUEST_BYTES_MAX).decode(errors="replace").split("\n")
+    asked = dict(line.partition("=")[::2] for line in lines)
+    with failures():
+        logins = saved_logins.load().logins
+    try:
+        known = logins[saved_logins.origin(f"{asked['protocol']}://{asked['host']}")]
+    except (KeyError, Failure):
+        return
+    if action == "erase" and asked.get("password") == known.token:  # the forge has refused it
+        _why_refused(known, settings.timeout_s).show()
+    elif action == "get":
+        try:
+            known = remote.renewed(known, settings.timeout_s)
+            if 0 < known.ends_at_s < time.time():
+                raise remote.ended(known)
+        except Failure as failure:
+            failure.show()
+            click.echo("quit=1")
+        else:
+            click.echo(f"username=token\npassword={known.token}")

@@ -1,0 +1,129 @@
+"""Sends requests to Vault's API of a cluster, with the token of `aspen login`, and renews that token."""
+
+import json
+import ssl
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from aspenfs import errors
+from aspenfs.access.cli import saved_logins
+from aspenfs.access.cli.saved_logins import SavedLogin
+from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes
+from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
+from aspenfs.outgoing.tls import client_context
+
+ENDED: Final = "LoginEnded"  # the name of the failure
+_METHODS: Final = {"read": "GET", "list": "LIST", "update": "POST", "delete": "DELETE"}
+_NAMES: Final = {400: "InvalidArgument", 403: "AccessDenied", 404: "NotFound", 405: "NotSupported",
+                 409: "Conflict", 412: "Stale", 413: "TooLarge", 429: "Overloaded",
+                 503: "Sealed"}  # fmt: skip
+_RENEWED_AFTER: Final = 0.1  # of its TTL; so a token ends about a TTL after its last use
+_UNKNOWN_TOKEN: Final = "the token is unknown, expired or revoked"
+
+
+def ended(login: SavedLogin) -> Failure:
+    cause = f"your login at {login.address} has ended"
+    return Failure(
+        cause if login.token else f"you are not logged in at {login.address}",
+        advice=f"run `aspen login {login.address}`",
+        name=ENDED,
+    )
+
+
+def send(
+    login: SavedLogin,
+    timeout_s: float,
+    operation: str,
+    path: str,
+    data: Mapping[str, Any] | None = None,
+    prefix: str = "/v1",
+) -> dict[str, Any]:
+    """Sends one request, and returns the fields of its `SecretsResponse`. Raises Failure."""
+    target, body = f"{prefix}/{quote(path.strip('/'))}", None
+    if operation == "update":
+        body = json.dumps(data or {}).encode()
+    elif data:
+        target += f"?{urlencode(data, doseq=True)}"
+    headers = {"Content-Type": "application/json"} | ({"X-Vault-Token": login.token} if login.token else {})
+    try:
+        with closing(_client(login, timeout_s)) as client:
+            return _response(login, client.request(_METHODS[operation], target, headers, body))
+    except errors.AspenError as error:  # also for a malformed proxy
+        cause, advice = str(error), ""
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            cause = f"its certificate is not trusted: {error.__cause__.verify_message}"
+            advice = "name the host as the certificate does, and its CA with `aspen login --ca-cert FILE`"
+    raise Failure(f"{login.address}: {cause}", advice=advice, exit_code=EXIT_UNREACHABLE, name="Unreachable")
+
+
+def _client(login: SavedLogin, timeout_s: float) -> HttpClient:
+    try:
+        tls = client_context(login.ca_cert) if login.address.startswith("https:") else None
+        if tls and login.certificate:
+            tls.load_cert_chain(login.certificate[0], login.certificate[1])
+    except OSError as error:
+        files = ", ".join(dict.fromkeys(filter(None, [login.ca_cert, *login.certificate])))
+        raise Failure(f"{files}: cannot be used for TLS: {error.strerror}") from None
+    once = RequestLimits(timeout_s, timeout_s, attempts_max=1, limited_attempts_max=1)  # it may be a write
+    if (client := HttpClient(login.address, once, tls)).is_exposed:
+        raise Failure(f"{login.address}: the network would see the token", advice="use https://")
+    return client
+
+
+def _response(login: SavedLogin, answer: Answer) -> dict[str, Any]:
+    found: dict[str, Any] = {"data": None, "auth": None, "body": None, "errors": [], "warnings": []}
+    value = None
+    if answer.headers.get_content_type() == "application/json":
+        with suppress(ValueError, RecursionError):
+            value = json.loads(answer.body)
+    if not isinstance(value, dict):
+        if not 200 <= answer.status < 300:
+            raise Failure(f"{login.address} answers with status {answer.status}, and not as Vault's API does")
+        return found | {"body": answer.body or None}
+    if "request_id" in value:  # also with status 404, for a deleted version
+        warnings = list(map(_printable, value.get("warnings") or ()))
+        return found | {"data": value.get("data"), "auth": value.get("auth"), "warnings": warnings}
+    if "errors" not in value:  # some answers of sys/ have no envelope
+        return found | {"data": value}
+    text = "; ".join(map(_printable, value["errors"] or ()))
+    if answer.status == 403 and login.token and _UNKNOWN_TOKEN in text:
+        raise ended(login)
+    raise Failure(text, name=_NAMES.get(answer.status, "Refused"))
+
+
+def _printable(text: object) -> str:
+    return escape_bytes(str(text).encode("utf-8", "backslashreplace"))
+
+
+def with_token(login: SavedLogin, token: str, ttl_s: int, *, renews: bool) -> SavedLogin:
+    """Returns the login with a token that has `ttl_s` left, or no end if that is 0."""
+    now_s = time.time()
+    return login._replace(
+        token=token,
+        renews_at_s=now_s + _RENEWED_AFTER * ttl_s if renews and ttl_s else 0,
+        ends_at_s=now_s + ttl_s if ttl_s else 0,
+    )
+
+
+def renewed(login: SavedLogin, timeout_s: float) -> SavedLogin:
+    """Renews a token that is about to be used, if that is due. Raises Failure if it has ended, or the address
+    does not answer.
+    """
+    if not login.token:
+        raise ended(login)
+    if not login.renews_at_s or time.time() < login.renews_at_s:
+        return login
+    try:
+        auth = send(login, timeout_s, "update", "auth/token/renew-self")["auth"]
+        changed = with_token(login, login.token, auth["lease_duration"], renews=auth["renewable"])
+    except Failure as failure:
+        if failure.name in (ENDED, "Unreachable"):
+            raise
+        left_s = login.ends_at_s - time.time()  # it may be used until it ends
+        changed = login._replace(renews_at_s=time.time() + _RENEWED_AFTER * left_s)
+    with suppress(OSError):  # a home that is read-only costs only more renewals
+        saved_logins.replace(login, changed)
+    return changed

@@ -1,0 +1,88 @@
+"""Sends a command's request of Vault's API to the local daemon, or to the address of the user's login."""
+
+import os
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+from click.core import ParameterSource
+
+from aspenfs import errors
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure, failures
+from aspenfs.host.paths import ADDRESS_VARIABLE, logins_file
+
+_OF_THIS_HOST: Final = ("init", "unseal", "seal", "rekey", "status", "guard")
+
+
+def ask(
+    settings: GlobalOptions,
+    operation: str,
+    path: str,
+    data: Mapping[str, Any] | None = None,
+    *,
+    missing: str = "",
+) -> Mapping[str, Any]:
+    """Sends a request to the daemon or by the user's login, prints its warnings and returns the
+    `SecretsResponse` as a dict.
+
+    Raises Failure for an error. `missing` is the message to use if `path` does not exist.
+    """
+    with failures():
+        try:
+            response = _send(settings, operation, path, dict(data or {}))
+        except errors.NotFound as error:  # mostly without a text, like Vault's 404
+            raise errors.NotFound(missing or str(error) or f"there is nothing at {path}") from None
+    if response["errors"]:
+        raise Failure("; ".join(response["errors"]))
+    for warning in response["warnings"]:
+        click.echo(f"aspen: {warning}", err=True)
+    return response
+
+
+# The paths at which each write makes another version, key or credential.
+_ADDS_ONE = re.compile(r"/(data|generate|issue)/|/(rotate|secret-id)(/|$)|auth/token/create")
+
+
+def _send(settings: GlobalOptions, operation: str, path: str, data: dict[str, Any]) -> Mapping[str, Any]:
+    if _may_use_login(settings):
+        from aspenfs.access.cli import remote, saved_logins
+
+        if (known := saved_logins.load().at()) is not None:
+            try:
+                known = remote.renewed(known, settings.timeout_s)
+                return remote.send(known, settings.timeout_s, operation, path, data)
+            except Failure as failure:
+                if failure.name == errors.NotFound.__name__:
+                    raise errors.NotFound(failure.message) from None
+                raise
+    with settings.client() as client:
+        call = client.call_once if operation == "update" and _ADDS_ONE.search(path) else client.call
+        response: Mapping[str, Any] = call(
+            "secrets.request", operation=operation, path=path, data=data
+        ).result
+    return response
+
+
+def _may_use_login(settings: GlobalOptions) -> bool:
+    """Whether the running command is one of `aspen secrets` that goes to the address of a login."""
+    context = click.get_current_context(silent=True)
+    if context is None or context.command_path.split()[1:2] != ["secrets"]:
+        return False
+    return context.command_path.split()[2] not in _OF_THIS_HOST and prefers_login(settings)
+
+
+def prefers_login(settings: GlobalOptions) -> bool:
+    """Whether a command goes to the address of a login. It never does so in place of a node of the user's
+    that is merely stopped, since the login may be at another cluster.
+    """
+    root = click.get_current_context().find_root()
+    if root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE:
+        return False
+    if os.environ.get(ADDRESS_VARIABLE):
+        return True
+    if not os.path.exists(logins_file(os.environ)):
+        return False
+    directory = settings.directory
+    return not any(os.access(path, os.W_OK) for path in (directory.control_socket, directory.lock))

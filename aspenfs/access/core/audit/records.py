@@ -1,0 +1,191 @@
+"""Audit records: one for each access to a secret, written before the response is sent.
+
+    {"record":8,"time":"…","uid":1000,"gid":1000,"pid":4242,"command":"cat","token":"","remote":"",
+     "operation":"read","path":"hmac-sha256:…","version":3,"result":"ok","revision":412,"chain":"…"}
+
+Paths are recorded as HMACs, so the trail does not reveal which secrets exist. A caller who may request the
+HMAC of a path can find its records. This module defines what a record holds and when it is written. The hash
+chain is in `chain.py`, the files are in `access/service/audit/trail.py`.
+"""
+
+import hmac
+from collections.abc import Callable
+from functools import lru_cache
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Protocol, Self
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.access.core.audit.chain import ChainLink
+from aspenfs.access.core.request import CallerIdentity, SecretsResponse
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.seams import Entropy
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import put
+
+KEY: Final = "audit/key"
+KEY_BYTES: Final = 32
+HEADS: Final = b"s/a/"
+OK: Final = "ok"
+_HASHES_KEPT: Final = 1024
+_CONTENT: Final = b"\xff content"  # not UTF-8, so sys/audit-hash cannot be asked for its HMAC
+
+
+class AuditRecord(NamedTuple):
+    """The content of one audit record.
+
+    `path` is the form that is recorded, normally an HMAC. `result` is "ok" or the name of the error. `token`
+    is the token's accessor. `version` is the secret's version, or 0 if none applies. `revision` is the
+    store's revision when the access ended.
+    """
+
+    operation: str
+    path: str
+    result: str = OK
+    version: int = 0
+    revision: int = 0
+    uid: int | None = None
+    gid: int | None = None
+    pid: int | None = None
+    token: str = ""
+    remote: str = ""
+    client: str = ""  # the name of a client mount
+    reason: str = ""  # why a login was refused
+    entity: str = ""  # the name of the caller's entity
+    entity_id: str = ""
+
+
+class Audit(Protocol):
+    """The destination of this node's audit records."""
+
+    def check_room(self) -> None:
+        """Raises NoSpace or another error if no record can be written. The access must then be refused."""
+
+    def write(self, access: AuditRecord) -> None:
+        """Appends a record. It survives a crash of the process on return, and a power loss 250 ms later."""
+
+    @property
+    def place(self) -> str:
+        """The directory that holds the audit files."""
+
+
+class NoAudit:
+    """An `Audit` that discards all records, for tests and the simulator."""
+
+    place: Final = ""
+
+    def check_room(self) -> None:
+        pass
+
+    def write(self, access: AuditRecord) -> None:
+        pass
+
+
+class AuditScope:
+    """A context manager that writes one audit record on exit, whether the access succeeded or raised.
+
+    The enclosed code may add details to the record with `add`.
+    """
+
+    def __init__(self, audit: Audit, revision: Callable[[], int], access: AuditRecord) -> None:
+        self._audit, self._revision, self.access = audit, revision, access
+
+    def __enter__(self) -> Self:
+        self._audit.check_room()
+        return self
+
+    def add(self, **fields: Any) -> None:
+        self.access = self.access._replace(**fields)
+
+    def identified(self, caller: CallerIdentity) -> None:
+        """Adds the caller's token and entity to the record."""
+        if caller.person.id:
+            self.add(token=caller.token, entity=caller.person.name, entity_id=caller.person.id)
+        elif caller.token:
+            self.add(token=caller.token)
+
+    def answered(self, response: SecretsResponse) -> None:
+        """Adds the response's outcome to the record: its error status, or else the secret's version."""
+        if response.status >= 400 or response.errors:
+            self.add(result=f"status {response.status or 400}")
+        else:
+            self.add(version=response.version)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is not None:
+            self.add(result=kind.__name__)
+        self._audit.write(self.access._replace(revision=self._revision()))
+
+
+def unrecorded(operation: str, path: str) -> AuditScope:
+    return AuditScope(NoAudit(), int, AuditRecord(operation, path))
+
+
+# --- paths ---
+
+
+class PathHashes:
+    """Hashes paths for the audit trail with a cluster-wide HMAC key, which is stored like any secret."""
+
+    def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
+        self._storage, self._entropy = storage, entropy
+        self._made: Callable[[str], str] | None = None
+        self._content_key = b""
+
+    async def load(self) -> Callable[[str], str]:
+        """Returns the function that hashes a path. Creates the HMAC key if the cluster has none yet."""
+        if self._made is None:
+            while (entry := await self._storage.get(KEY)) is None:
+                try:
+                    await self._storage.commit({KEY: self._entropy.random_bytes(KEY_BYTES)}, {KEY: 0})
+                except errors.Conflict:
+                    continue  # another node has made it
+            key = entry.value
+            self._content_key = hmac.digest(key, _CONTENT, "sha256")
+            self._made = lru_cache(_HASHES_KEPT)(lambda path: hash_path(key, path))
+        return self._made
+
+    async def digest(self, path: str, content: bytes) -> bytes:
+        """Returns a digest of a file's content, with which nobody can test a guess without the key."""
+        await self.load()
+        return hmac.digest(self._content_key, path.encode(errors="surrogatepass") + b"\0" + content, "sha256")
+
+
+def hash_path(key: bytes, path: str) -> str:
+    return "hmac-sha256:" + hmac.digest(key, path.strip("/").encode(errors="surrogatepass"), "sha256").hex()
+
+
+# --- the replicated head of each node's trail ---
+
+
+class TrailHead(NamedTuple):
+    """The extent of a node's audit trail: the link of its newest record, and the number of its oldest one."""
+
+    link: ChainLink
+    first: int
+
+
+class TrailHeads:
+    """Stores the head of this node's audit trail in the replicated state.
+
+    An attacker who truncates or rewrites the host's audit files cannot change this copy.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def _key(self) -> bytes:
+        return HEADS + self._store.node_id.to_bytes(8, "big")
+
+    def read(self) -> TrailHead | None:
+        row = self._store.get(self._key())
+        if row is None:
+            return None
+        record, chain, first = msgpack.unpackb(row.value)
+        return TrailHead(ChainLink(record, chain), first)
+
+    async def write(self, head: TrailHead) -> None:
+        await self._store.txn([], [put(self._key(), msgpack.packb([*head.link, head.first]))])

@@ -1,0 +1,53 @@
+"""Verifies for `aspen check` that every sealed row can be decrypted with the stored keyring.
+
+It bypasses the cache of row keys and the keyring loaded in the key process, since both can still have a term
+that the store has lost. So it finds what this node would find after a restart.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.seal.state import KEYRING
+from aspenfs.access.core.storage import ENTRIES, ENTRIES_END, derivation_of, split_row_key
+
+ROWS_PER_STEP: Final = 200
+REPORTED_ROWS_MAX: Final = 100  # rows that are reported one by one
+
+
+async def check_rows(core: AccessCore, report: Callable[[str, str], Awaitable[None]]) -> int:
+    """Calls `report(where, text)` for rows that cannot be decrypted, and returns the number of rows checked.
+
+    Raises Sealed if the node is sealed.
+    """
+    opened, start, count, failed = core.opened(), ENTRIES, 0, 0
+    while page := core.store.range(start, ENTRIES_END, limit=ROWS_PER_STEP):
+        ring = core.store.get(KEYRING)  # of the same moment as the page: a pass may drop terms meanwhile
+        start, count = page[-1][0] + b"\0", count + len(page)
+        causes, wanted = {}, {}
+        for key, record in page:
+            try:
+                wanted[key] = derivation_of(record.value)
+            except errors.Corrupt:
+                causes[key] = "not a format that this release knows"
+        try:
+            derived = await core.seal.keys.ask("derive_by", ring.value if ring else b"", [*wanted.values()])
+        except errors.AccessDenied:
+            await report(KEYRING.decode(), "the keyring does not open: restore a backup")
+            return count
+        records = dict(page)
+        for (key, (term, _)), row_key in zip(wanted.items(), derived, strict=True):
+            mount, path = split_row_key(key)
+            if row_key is None:
+                causes[key] = f"sealed by term {term}, which the keyring does not have"
+            elif not opened.storage(mount).opens(path, records[key], row_key):
+                causes[key] = "it does not open with its key"
+        for key, cause in causes.items():
+            failed += 1
+            if failed <= REPORTED_ROWS_MAX:
+                mount, path = split_row_key(key)
+                await report(f"{mount.hex()}/{path}", f"{cause}: write it again, or restore a backup")
+    if failed > REPORTED_ROWS_MAX:
+        await report("", f"{failed - REPORTED_ROWS_MAX} more rows do not open")
+    return count

@@ -1,0 +1,247 @@
+"""The changes that administrators make to entities, groups and their aliases, with Vault's rules."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.identity.index import TOKEN, UNIX
+from aspenfs.access.core.identity.people import ALIAS_CHARS_MAX, NAME_BYTES_MAX
+from aspenfs.access.core.identity.rows import (
+    ENTITY,
+    GROUP,
+    IdentityAlias,
+    IdentityEdit,
+    IdentityRows,
+    IdentitySubject,
+    alias_name,
+)
+from aspenfs.access.core.identity.ssh_keys import KEYS_MAX
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.request import DONE, JSON, SecretsResponse
+
+MERGED_MAX: Final = 32  # so that all rows of an entity fit into one commit
+METADATA_MAX: Final = 64
+TEXT_MAX: Final = 512  # characters of a key or value of metadata
+
+
+class IdentityEditor:
+    """Makes one request's changes in `draft`. Its methods raise InvalidArgument for what is not allowed.
+
+    `accessors` are those of the mounted auth methods.
+    """
+
+    def __init__(self, rows: IdentityRows, draft: IdentityEdit, accessors: Collection[str]) -> None:
+        self._rows, self._index, self._draft, self._accessors = rows, rows.index, draft, accessors
+
+    async def _existing(self, kind: str, id_: str) -> IdentitySubject:
+        found = await self._draft.get(kind, id_)
+        if found is None:
+            raise errors.InvalidArgument(f"invalid {kind} ID {id_[:60]!r}")
+        return found
+
+    # --- entities and groups ---
+
+    async def write(self, kind: str, data: JSON) -> SecretsResponse:
+        """Changes the entity or group with the given id, or else name; creates one if there is none."""
+        name = fields.text(data, "name", "")
+        namesake = self._index.named(kind, name[: NAME_BYTES_MAX + 1])
+        id_ = fields.text(data, "id", "")
+        former = await self._existing(kind, id_ or namesake) if id_ or namesake else None
+        subject = former or self._rows.new(kind)
+        if namesake not in ("", subject.id):
+            raise errors.InvalidArgument(f"{kind} name is already in use")
+        changes: dict[str, Any] = {}
+        if name and name != subject.name and (id_ or not former):
+            changes["name"] = _checked_name(kind, name)
+        if data.get("policies") is not None:
+            changes["policies"] = tuple(names.policies(fields.texts(data, "policies"), default=False))
+            if {"root", names.INTERNAL_POLICY} & set(changes["policies"]):
+                raise errors.InvalidArgument(f"policies cannot contain root or {names.INTERNAL_POLICY}")
+        if data.get("metadata") is not None:
+            changes["metadata"] = _metadata(data, "metadata")
+        subject = replace(
+            subject, **changes, is_disabled=fields.boolean(data, "disabled", subject.is_disabled)
+        )
+        made = {"id": subject.id, "name": subject.name}
+        if kind == GROUP:
+            await self._write_group(subject, former is None, data)
+            return DONE if former else SecretsResponse(data=made)
+        self._draft.put(subject)
+        return SecretsResponse(status=200) if former else SecretsResponse(data={**made, "aliases": None})
+
+    async def _write_group(self, group: IdentitySubject, is_new: bool, data: JSON) -> None:
+        kind = fields.text(data, "type", "") or ("external" if group.is_external else "internal")
+        if kind not in ("internal", "external"):
+            raise errors.InvalidArgument(f"invalid group type {kind[:40]!r}")
+        if not is_new and group.is_external != (kind == "external"):
+            raise errors.InvalidArgument("group type cannot be changed")
+        self._draft.put(replace(group, is_external=kind == "external"))
+        entities, groups = (fields.texts(data, f"member_{member}_ids") for member in (ENTITY, GROUP))
+        if kind == "external":
+            if entities or groups:
+                raise errors.InvalidArgument("members can't be set manually for external groups")
+            return
+        if cycle := {group.id, *await self._rows.with_parents(group.groups)} & set(groups):
+            raise errors.InvalidArgument(f"cyclic relationship detected for member group ID {min(cycle)!r}")
+        for member, wanted in ((ENTITY, entities), (GROUP, groups)):
+            if data.get(f"member_{member}_ids") is not None:
+                await self._draft.set_members(member, group.id, wanted)
+
+    async def delete(self, kind: str, ids: Sequence[str]) -> SecretsResponse:
+        for id_ in ids:
+            if subject := await self._draft.get(kind, id_):
+                if kind == GROUP:
+                    await self._empty(subject)
+                self._draft.remove(subject)
+        return DONE
+
+    async def _empty(self, group: IdentitySubject) -> None:
+        self._draft.exclude_logins()
+        for kind in (ENTITY, GROUP):
+            await self._draft.set_members(kind, group.id, ())
+
+    async def merge(self, data: JSON) -> SecretsResponse:
+        """Moves the aliases, groups, tokens and SSH keys of some entities to another, and deletes them."""
+        heir = await self._existing(ENTITY, fields.text(data, "to_entity_id"))
+        sources = [
+            await self._existing(ENTITY, id_) for id_ in sorted({*fields.texts(data, "from_entity_ids")})
+        ]
+        if not sources or any(source.id == heir.id for source in sources):
+            raise errors.InvalidArgument("from_entity_ids: needs entities other than to_entity_id")
+        if not heir.is_disabled and any(source.is_disabled for source in sources):
+            raise errors.InvalidArgument("the merge would enable a disabled entity: enable it first")
+        everyone, kept = [heir, *sources], fields.texts(data, "conflicting_alias_ids_to_keep")
+        aliases: list[IdentityAlias] = []
+        for accessor in sorted({alias.accessor for one in everyone for alias in one.aliases}):
+            rivals = [alias for one in everyone if (alias := one.alias_in(accessor))]
+            chosen = rivals if len(rivals) == 1 else [alias for alias in rivals if alias.id in kept]
+            if len(chosen) != 1:
+                raise errors.InvalidArgument(
+                    f"conflicting aliases of {accessor}: name one of "
+                    f"{', '.join(alias.id for alias in rivals)} in conflicting_alias_ids_to_keep"
+                )
+            aliases += chosen
+        groups: set[str] = set()
+        for one in everyone:
+            for lost in (alias for alias in one.aliases if alias not in aliases):
+                one = replace(one, groups=await self._draft.groups_apart_from(one, lost.accessor))
+            groups.update(one.groups)
+        merged = (*heir.merged, *(id_ for source in sources for id_ in (source.id, *source.merged)))
+        if len(merged) > MERGED_MAX:
+            raise errors.InvalidArgument(f"an entity can absorb {MERGED_MAX} others, more may not be")
+        heir = replace(heir, ssh_keys=tuple(key for one in everyone for key in one.ssh_keys))
+        if len(heir.ssh_keys) > KEYS_MAX:
+            raise errors.InvalidArgument(f"an entity can have {KEYS_MAX} SSH keys: remove some first")
+        for source in sources:
+            self._draft.remove(source)
+        self._draft.put(replace(heir, aliases=tuple(aliases), groups=tuple(sorted(groups)), merged=merged))
+        return DONE
+
+    # --- aliases ---
+
+    async def _alias(self, kind: str, id_: str) -> tuple[IdentitySubject, IdentityAlias] | None:
+        owner = await self._draft.get(kind, self._index.one(f"{kind}-alias-id", id_[:NAME_BYTES_MAX]))
+        return next(((owner, one) for one in owner.aliases if one.id == id_), None) if owner else None
+
+    async def write_alias(self, kind: str, data: JSON) -> SecretsResponse:
+        """Changes the alias with the given id, or else name and mount; creates one if there is none."""
+        id_ = fields.text(data, "id", "")
+        known = await self._alias(kind, id_) if id_ else None
+        if id_ and known is None:
+            raise errors.InvalidArgument("invalid alias ID provided")
+        name = fields.text(data, "name", "") or (known[1].name if known else "")
+        accessor = fields.text(data, "mount_accessor", "") or (known[1].accessor if known else "")
+        self._check_alias(kind, accessor, name := alias_name(accessor, name))
+        holder = await self._rows.by_alias(kind, accessor, name)
+        if holder is not None and (taken := holder.alias_in(accessor)) and taken.id != id_:
+            if known is not None or kind == GROUP:
+                raise errors.InvalidArgument("combination of mount and alias name is already in use")
+            known = await self._alias(kind, taken.id)
+        alias = await self._rows.new_alias(accessor, name)
+        owner_id = fields.text(data, "canonical_id", "") or fields.text(data, "entity_id", "")
+        if known is not None:
+            former, old = known
+            owner_id = owner_id or former.id
+            is_same = (old.accessor, old.name) == (accessor, name)
+            alias = replace(alias, id=old.id, created_ns=old.created_ns, custom_metadata=old.custom_metadata)
+            alias = replace(alias, metadata=old.metadata if is_same else {})
+            if not is_same or owner_id != former.id:
+                await self._detach(former, old)
+        if data.get("custom_metadata") is not None:
+            alias = replace(alias, custom_metadata=_metadata(data, "custom_metadata"))
+        new = replace(self._rows.new(kind), is_external=kind == GROUP)
+        owner = await self._existing(kind, owner_id) if owner_id else new
+        if kind == GROUP and not owner.is_external:
+            raise errors.InvalidArgument("alias can't be set on an internal group")
+        for other in owner.aliases:
+            if other.id != alias.id and (kind == GROUP or other.accessor == accessor):
+                raise errors.InvalidArgument(f"this {kind} has the alias {other.id} already: delete it first")
+        self._draft.put(replace(owner, aliases=(*owner.aliases_outside(accessor), alias)))
+        return SecretsResponse(data={"id": alias.id, "canonical_id": owner.id})
+
+    def _check_alias(self, kind: str, accessor: str, name: str) -> None:
+        is_in_clear = accessor in (UNIX, TOKEN)
+        if not 0 < len(name.encode(errors="replace")) <= (NAME_BYTES_MAX if is_in_clear else ALIAS_CHARS_MAX):
+            raise errors.InvalidArgument("name: is missing or too long")
+        if accessor not in self._accessors:
+            raise errors.InvalidArgument(f"invalid mount accessor {accessor[:60]!r}: sys/auth lists them")
+        if kind == ENTITY and is_in_clear and name.lower() in ("root", "0"):
+            raise errors.InvalidArgument("name: root has no identity, so that nobody can lock it out")
+
+    async def delete_alias(self, kind: str, id_: str) -> SecretsResponse:
+        if known := await self._alias(kind, id_):
+            await self._detach(*known)
+        return DONE
+
+    async def forget_mount(self, accessor: str) -> None:
+        """Deletes the aliases of an auth method, and the memberships that its logins have given."""
+        for kind in (GROUP, ENTITY):
+            for key in self._index.below(f"{kind}-alias", accessor):
+                owner = await self._draft.get(kind, self._index.one(f"{kind}-alias", accessor, key))
+                if owner is not None and (alias := owner.alias_in(accessor)):
+                    await self._detach(owner, alias)
+
+    async def _detach(self, owner: IdentitySubject, alias: IdentityAlias) -> None:
+        """Removes an alias, with the memberships in external groups that came from it."""
+        if owner.kind == GROUP:
+            await self._empty(owner)
+        else:
+            owner = replace(owner, groups=await self._draft.groups_apart_from(owner, alias.accessor))
+        self._draft.put(replace(owner, aliases=owner.aliases_outside(alias.accessor)))
+
+
+def check_fields(data: JSON) -> None:
+    """Raises InvalidArgument for a field of the wrong type, also if the request would not get to it."""
+    for name in (name for name, value in data.items() if value is not None):
+        if name.endswith("metadata"):
+            _metadata(data, name)
+        elif name == "disabled":
+            fields.boolean(data, name)
+        else:
+            (fields.texts if name == "policies" or "_ids" in name else fields.text)(data, name)
+
+
+def _checked_name(kind: str, name: str) -> str:
+    """Returns `name` unless a path, a template or the forge would take it for something else."""
+    is_plain = name.isprintable() and name == name.strip() and not set(name) & set("/*:")
+    if not is_plain or len(name.encode()) > NAME_BYTES_MAX or name in ("+", ".", ".."):
+        raise errors.InvalidArgument(f"name: may have {NAME_BYTES_MAX} printable bytes, without / * and :")
+    if name.isdigit() or name[0] == "@" or (kind == ENTITY and name.lower() in ("root", "anonymous")):
+        raise errors.InvalidArgument(f"name: {name!r} has another meaning in the forge")
+    return name
+
+
+def _metadata(data: JSON, name: str) -> dict[str, str]:
+    """Returns a field that is an object, or `KEY=VALUE` once or in a list, as Vault's command sends it."""
+    given = data[name] or {}
+    pairs = [given] if isinstance(given, str) else given
+    if isinstance(pairs, list) and all(isinstance(pair, str) and "=" in pair for pair in pairs):
+        given = dict(pair.split("=", 1) for pair in pairs)
+    if not isinstance(given, Mapping):
+        raise errors.InvalidArgument(f"{name}: needs an object, or KEY=VALUE")
+    found = {key: fields.text(given, key, "") for key in given}
+    if len(found) > METADATA_MAX or any(not 0 < len(key) <= TEXT_MAX >= len(found[key]) for key in found):
+        raise errors.InvalidArgument(f"{name}: {METADATA_MAX} keys of {TEXT_MAX} characters are possible")
+    return found

@@ -1,0 +1,190 @@
+"""identity/: reads, lists and looks up entities, groups and aliases in Vault's shapes.
+
+The changes are in `edits.py`.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.identity.edits import IdentityEditor, check_fields
+from aspenfs.access.core.identity.people import NAME_BYTES_MAX
+from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityAlias, IdentityRows, IdentitySubject
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.mounts import EngineMount, MountTable
+from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.state_machine.levels import LOGINS
+from aspenfs.state_machine.store import Store
+
+_NAMESPACE: Final = {"namespace_id": "root"}
+_BRIEF: Final = ("id", "name", "mount_accessor", "mount_path", "mount_type")
+
+
+class IdentityEngine:
+    """The engine of identity/."""
+
+    def __init__(self, store: Store, rows: IdentityRows, mounts: MountTable) -> None:
+        self._store, self._rows, self._index, self._mounts = store, rows, rows.index, mounts
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        first, key, value = [*request.path.rstrip("/").split("/"), "", ""][:3]
+        kind, is_alias, data = first.removesuffix("-alias"), first.endswith("-alias"), request.data
+        check_fields(data)
+        if first == "lookup":
+            return await self._lookup(key, data)
+        if request.operation is SecretsOperation.LIST:
+            return await (self._list_aliases(kind) if is_alias else self._list(kind, key))
+        if request.operation is SecretsOperation.READ:
+            return SecretsResponse(data=await self._read(kind, "alias_id" if is_alias else key, value))
+        if request.operation is SecretsOperation.DELETE:
+            if is_alias:
+                return await self._edit(lambda editor: editor.delete_alias(kind, value))
+            return await self._edit(lambda editor: editor.delete(kind, [self._id(kind, key, value)]))
+        if key == "merge":
+            return await self._edit(lambda editor: editor.merge(data))
+        if key == "batch-delete":
+            if not (ids := fields.texts(data, "entity_ids")):
+                raise errors.InvalidArgument("missing entity ids to delete")
+            return await self._edit(lambda editor: editor.delete(ENTITY, ids))
+        data = {**data, key: value} if key else data
+        return await self._edit(lambda editor: (editor.write_alias if is_alias else editor.write)(kind, data))
+
+    async def exists(self, path: str) -> bool:
+        return True
+
+    async def tidy(self, now_ns: int) -> None:
+        """Deletes the aliases of auth methods that have been removed."""
+        used = {one for kind in (ENTITY, GROUP) for one in self._index.below(f"{kind}-alias")}
+        await self._mounts.table()
+        for accessor in sorted(used - self._methods().keys()):
+            await self._forget(accessor)
+
+    async def _forget(self, accessor: str) -> None:
+        await self._rows.change(lambda draft: IdentityEditor(self._rows, draft, ()).forget_mount(accessor))
+
+    async def _edit(self, edit: Callable[[IdentityEditor], Awaitable[SecretsResponse]]) -> SecretsResponse:
+        await self._store.require_level(LOGINS)
+        return await self._rows.change(lambda draft: edit(IdentityEditor(self._rows, draft, self._methods())))
+
+    def _methods(self) -> Mapping[str, EngineMount]:
+        return {mount.accessor: mount for mount in self._mounts.known if mount.path.startswith("auth/")}
+
+    # --- finding ---
+
+    def _id(self, kind: str, key: str, value: str) -> str:
+        """Returns the id of the entity or group whose "id", "name" or "alias_id" is `value`."""
+        value = value[: NAME_BYTES_MAX + 1]
+        if key == "alias_id":
+            return self._index.one(f"{kind}-alias-id", value)
+        return self._index.named(kind, value) if key == "name" else value
+
+    async def _read(self, kind: str, key: str, value: str) -> JSON:
+        found = await self._rows.get(kind, self._id(kind, key, value))
+        if found is not None and key != "alias_id":
+            return await self._show(found)
+        for alias in found.aliases if found is not None else ():
+            if found is not None and alias.id == value:
+                return self._show_alias(found, alias) | _NAMESPACE
+        raise errors.NotFound
+
+    async def _lookup(self, kind: str, data: JSON) -> SecretsResponse:
+        given = {key: text for key in data if (text := fields.text(data, key, ""))}
+        if given.keys() == {"alias_name", "alias_mount_accessor"}:
+            accessor, name = given["alias_mount_accessor"], given["alias_name"]
+            is_known = accessor in self._methods()
+            found = await self._rows.by_alias(kind, accessor, name) if is_known else None
+        elif len(given) == 1 and given.keys() <= {"id", "name", "alias_id"}:
+            found = await self._rows.get(kind, self._id(kind, *given.popitem()))
+        else:
+            raise errors.InvalidArgument(
+                "give one of id, name and alias_id, or both alias_name and alias_mount_accessor"
+            )
+        return SecretsResponse(data=await self._show(found)) if found is not None else DONE
+
+    async def _all(self, kind: str) -> list[IdentitySubject]:
+        return [one for id_ in self._index.below(kind) if (one := await self._rows.get(kind, id_))]
+
+    async def _list(self, kind: str, key: str) -> SecretsResponse:
+        if key == "name":
+            return names.listed(sorted(self._index.name_of(id_) for id_ in self._index.below(kind)))
+        info: dict[str, JSON] = {}
+        for one in await self._all(kind):
+            shown = [self._show_alias(one, alias) for alias in one.aliases]
+            aliases = [{name: alias[name] for name in _BRIEF} for alias in shown]
+            if kind == ENTITY:
+                more: JSON = {"aliases": aliases, "disabled": one.is_disabled}
+            else:
+                more = {
+                    "num_member_entities": len(self._index.below("entity-members", one.id)),
+                    "num_parent_groups": len(one.groups),
+                    **({"alias": aliases[0]} if aliases else {}),
+                }
+            info[one.id] = {"name": one.name, **more}
+        return _with_info(info)
+
+    async def _list_aliases(self, kind: str) -> SecretsResponse:
+        wanted = (*_BRIEF[1:], "canonical_id", "custom_metadata", "local", "metadata")
+        shown = [self._show_alias(one, alias) for one in await self._all(kind) for alias in one.aliases]
+        return _with_info({alias["id"]: {name: alias[name] for name in wanted} for alias in shown})
+
+    # --- answers ---
+
+    async def _show(self, one: IdentitySubject) -> JSON:
+        aliases = [self._show_alias(one, alias, is_whole=one.kind == ENTITY) for alias in one.aliases]
+        shown = {
+            "id": one.id,
+            "name": one.name,
+            "metadata": one.metadata or None,
+            **_times(one),
+            **_NAMESPACE,
+        }
+        shown["policies"] = list(one.policies)
+        if one.kind == GROUP:
+            return shown | {
+                "type": "external" if one.is_external else "internal",
+                "alias": aliases[0] if aliases else {},
+                "member_entity_ids": self._index.below("entity-members", one.id),
+                "member_group_ids": self._index.below("group-members", one.id) or None,
+                "parent_group_ids": list(one.groups) or None,
+                "modify_index": one.version,
+            }
+        groups = sorted(await self._rows.with_parents(one.groups))
+        return shown | {
+            "aliases": aliases,
+            "disabled": one.is_disabled,
+            "merged_entity_ids": list(one.merged) or None,
+            "group_ids": groups,
+            "direct_group_ids": [id_ for id_ in groups if id_ in one.groups],
+            "inherited_group_ids": [id_ for id_ in groups if id_ not in one.groups],
+        }
+
+    def _show_alias(
+        self, owner: IdentitySubject, alias: IdentityAlias, *, is_whole: bool = True
+    ) -> dict[str, Any]:
+        mount = self._methods().get(alias.accessor)
+        return {
+            "id": alias.id,
+            "canonical_id": owner.id,
+            "name": alias.name,
+            "mount_accessor": alias.accessor,
+            "mount_path": f"{mount.path}/" if mount else "",
+            "mount_type": mount.type if mount else "",
+            "metadata": alias.metadata or None,
+            **({"custom_metadata": alias.custom_metadata or None, "local": False} if is_whole else {}),
+            "merged_from_canonical_ids": None,
+            **_times(alias),
+        }
+
+
+def _times(one: IdentitySubject | IdentityAlias) -> dict[str, Any]:
+    return {
+        "creation_time": fields.show_time(one.created_ns),
+        "last_update_time": fields.show_time(one.updated_ns),
+    }
+
+
+def _with_info(info: Mapping[str, JSON]) -> SecretsResponse:
+    if not info:
+        raise errors.NotFound
+    return SecretsResponse(data={"keys": sorted(info), "key_info": info})

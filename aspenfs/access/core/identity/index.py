@@ -1,0 +1,98 @@
+"""Reads the relations between entities, local users and groups from the names of rows (`rows.py`).
+
+It needs no key and never waits, so the forge knows its users on a sealed node too.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import quote, unquote
+
+from aspenfs.access.core.listing import names_below
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.storage import ENTRIES
+from aspenfs.state_machine.store import Store
+
+IDENTITY: Final = EngineMount("identity", "identity", "0000000000000006", "identity store")
+UNIX: Final = "unix_00000000"  # the accessor of auth/unix
+TOKEN: Final = "token_00000000"  # the accessor of auth/token
+CHANGED: Final = "changed"
+_PREFIX: Final = ENTRIES + bytes.fromhex(IDENTITY.storage)
+_CHANGED_KEY: Final = _PREFIX + CHANGED.encode()
+
+
+def segment(name: str) -> str:
+    """Returns a name as one segment of a row's name."""
+    return quote(name, safe="@:", errors="surrogatepass")
+
+
+def generated_name(kind: str, id_: str) -> str:
+    """Returns the name of an entity or group that no administrator has named."""
+    return f"{kind}_{id_[:8]}"
+
+
+class IdentityIndex:
+    """The index rows of identity/. A method that looks for one id or name returns "" if there is none."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    @property
+    def revision(self) -> int:
+        """The revision of the last change of any identity; 0 if there has been none."""
+        row = self._store.get(_CHANGED_KEY)
+        return row.mod_revision if row is not None else 0
+
+    def below(self, *parts: str, limit: int = 0) -> list[str]:
+        prefix = "".join(f"{segment(part)}/" for part in parts)
+        found = names_below(self._store, _PREFIX + prefix.encode(), "", limit)
+        return [unquote(name.removesuffix("/")) for name in found]
+
+    def one(self, *parts: str) -> str:
+        return next(iter(self.below(*parts, limit=1)), "")
+
+    def named(self, kind: str, name: str) -> str:
+        """Returns the id of the entity or group with this name, in any case."""
+        return self.one(f"{kind}-name", name.lower())
+
+    def name_of(self, id_: str) -> str:
+        return self.one("name", id_)
+
+    def is_disabled(self, entity: str) -> bool:
+        return self._store.get(_PREFIX + f"disabled/{segment(entity)}".encode()) is not None
+
+    def account_of(self, entity: str) -> str:
+        """Returns the user name or uid that is an entity's alias in auth/unix."""
+        return self.one("account", entity)
+
+    def key_owner(self, fingerprint: str) -> str:
+        """Returns the id of the entity that has the SSH key with this fingerprint."""
+        return self.one("ssh-key", fingerprint)
+
+    def signature_of(self, entity: str) -> tuple[str, str]:
+        """Returns the name and the address that an entity has set for its commits. Either may be empty."""
+        full_name, _, email = self.one("signature", entity).partition("<")
+        return full_name, email
+
+    def of_account(self, uid: int | None, name: str) -> str:
+        """Returns the entity of a local user: the one with its uid or name as an alias, or else the one of
+        its name, unless that is another local user's. Root has none.
+        """
+        if uid == 0:
+            return ""
+        if linked := self.one("entity-alias", UNIX, str(uid)) or self.one("entity-alias", UNIX, name):
+            return linked
+        namesake = self.named("entity", name)
+        return namesake if namesake and not self.account_of(namesake) else ""
+
+    def local_groups(self, names: Iterable[str]) -> list[str]:
+        """Returns the external groups that have one of these names or gids as their alias in auth/unix."""
+        return [group for name in names if (group := self.one("group-alias", UNIX, name))]
+
+    def group_names(self, entity: str, local_groups: Iterable[str]) -> set[str]:
+        """Returns the names of all groups that contain `entity` or a local group, at any depth."""
+        left, seen = [*self.below("in", entity), *self.local_groups(local_groups)], set[str]()
+        while left:
+            if (group := left.pop()) not in seen:
+                seen.add(group)
+                left += self.below("in", group)
+        return {self.name_of(group) for group in seen} - {""}

@@ -1,0 +1,208 @@
+"""Finds the entity behind a login, a token or a local user, with its groups, policies and template values.
+
+A caller is *linked* to an entity by an alias. A token's `entity_alias` and a local user's name also denote
+the entity of that name, since the forge and templates have one namespace. Such a namesake is the same person
+and is disabled with the entity, but gains none of its policies: its rights were chosen without them.
+"""
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, Protocol
+
+from aspenfs import errors
+from aspenfs.access.core.identity.index import TOKEN, UNIX, generated_name
+from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit, IdentityRows, IdentitySubject
+from aspenfs.access.core.logins.method import Login, LoginRefusal
+from aspenfs.access.core.logins.users import UnixUsers
+from aspenfs.access.core.request import NOBODY, Person
+from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.lru import Lru
+
+CACHE_NS: Final = 5_000_000_000  # after which the host's users and groups are looked up again
+PEOPLE_KEPT: Final = 10_000
+ALIAS_CHARS_MAX: Final = 1024
+NAME_BYTES_MAX: Final = 128
+_DELETED: Final = Person(is_disabled=True)
+
+
+class Account(Protocol):
+    """A user of this host. `groups` has the name and the gid of each of its groups."""
+
+    @property
+    def uid(self) -> int: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def groups(self) -> Sequence[str]: ...
+
+
+Accounts = Callable[[str], Account | None]  # by name or uid
+
+
+def no_accounts(user: str) -> None:
+    """Returns None: the `Accounts` of a core without a host."""
+
+
+class People:
+    """Resolves callers. While no identity exists, that costs one read of the store."""
+
+    def __init__(self, rows: IdentityRows, users: UnixUsers, accounts: Accounts) -> None:
+        self._rows, self._index, self._users, self._accounts = rows, rows.index, users, accounts
+        self._known: Lru[Hashable, tuple[int, int, Person]] = Lru(PEOPLE_KEPT)
+
+    async def of_token(self, token: Token) -> Person:
+        """Returns a token's holder. It counts as disabled if its entity is deleted, or its creator's is
+        disabled.
+        """
+        person = NOBODY
+        if token.identity or token.entity not in ("", "root"):
+            person = await self._cached((token.identity, "" if token.identity else token.entity, None))
+        if token.creator and (creator := await self._entity(token.creator)) and creator.is_disabled:
+            return replace(person, is_disabled=True)
+        return person
+
+    async def of_user(self, uid: int, gid: int) -> Person:
+        return await self._cached(("", str(uid), gid)) if uid else NOBODY
+
+    async def of_key(self, fingerprint: str) -> Person:
+        """Returns the entity that has this SSH key, or NOBODY."""
+        entity = await self._rows.get(ENTITY, self._index.key_owner(fingerprint[:NAME_BYTES_MAX]))
+        if entity is None or all(key.fingerprint != fingerprint for key in entity.ssh_keys):
+            return NOBODY
+        return await self._cached((entity.id, "", None))
+
+    async def named(self, name: str) -> Person:
+        """Returns the entity of this name with its policies, or NOBODY."""
+        id_ = self._index.named(ENTITY, name[: NAME_BYTES_MAX + 1])
+        person = await self._cached((id_, "", None)) if id_ else NOBODY
+        return person if person.name.lower() == name.lower() else NOBODY
+
+    async def _cached(self, key: tuple[str, str, int | None]) -> Person:
+        id_, name, gid = key
+        if not (revision := self._index.revision) and not id_:
+            return NOBODY
+        now_ns, known = self._rows.clock.monotonic_ns(), self._known.get(key)
+        if known is not None and known[0] == revision and now_ns < known[1]:
+            return known[2]
+        if id_:
+            entity = await self._entity(id_)
+            person = await self._linked(entity) if entity is not None else _DELETED
+        else:
+            person = await (self._of_name(name) if gid is None else self._of_user(int(name), gid))
+        return self._known.keep(key, (revision, now_ns + CACHE_NS, person))[2]
+
+    async def _entity(self, id_: str) -> IdentitySubject | None:
+        """Returns the entity with this id, or the one into which it was merged."""
+        if entity := await self._rows.get(ENTITY, id_):
+            return entity
+        heir = await self._rows.get(ENTITY, self._index.one("merged", id_))
+        return heir if heir is not None and id_ in heir.merged else None
+
+    async def _of_name(self, name: str) -> Person:
+        """Returns the holder of a token that has only a name: an `entity_alias`, or a rule of auth/unix."""
+        if entity := await self._rows.by_alias(ENTITY, TOKEN, name):
+            return await self._linked(entity)
+        rule = await self._users.named(name)
+        user = str(rule.uid) if rule is not None else name.lower()
+        account = self._accounts(user)
+        uid, own = (account.uid, account.name) if account else (rule.uid if rule else None, user)
+        id_ = self._index.of_account(uid, own) or self._index.named(ENTITY, name)
+        of_role = name if ":" in name else ""  # an AppRole's name is also its entity's id
+        return _namesake(await self._entity(id_ or of_role))
+
+    async def _of_user(self, uid: int, gid: int) -> Person:
+        account = self._accounts(str(uid))
+        name, groups = (account.name, account.groups) if account else ("", ())
+        entity = await self._rows.get(ENTITY, self._index.of_account(uid, name))
+        alias = entity.alias_in(UNIX) if entity is not None else None
+        local = await self._local_groups([*groups, str(gid)])
+        if entity is not None and alias is not None and alias.name in (str(uid), name):
+            return await self._person(entity, local)
+        return await self._with_groups(_namesake(entity), local, {})
+
+    async def _linked(self, entity: IdentitySubject) -> Person:
+        alias = entity.alias_in(UNIX)
+        account = self._accounts(alias.name) if alias is not None else None
+        groups = account.groups if account is not None and account.uid else ()
+        return await self._person(entity, await self._local_groups(groups))
+
+    async def _local_groups(self, names: Iterable[str]) -> list[str]:
+        return [group.id for name in names if (group := await self._rows.by_alias(GROUP, UNIX, name))]
+
+    async def _person(self, entity: IdentitySubject, local_groups: Sequence[str]) -> Person:
+        values = _values("identity.entity", entity.id, entity.name, entity.metadata)
+        for alias in entity.aliases:
+            place = f"identity.entity.aliases.{alias.accessor}"
+            values |= _values(place, alias.id, alias.name, alias.metadata)
+            values |= {
+                f"{place}.custom_metadata.{name}": text for name, text in alias.custom_metadata.items()
+            }
+        is_named = entity.name != generated_name(ENTITY, entity.id)
+        person = replace(_namesake(entity), is_linked=True, is_named=is_named, policies=entity.policies)
+        return await self._with_groups(person, [*entity.groups, *local_groups], values)
+
+    async def _with_groups(self, person: Person, direct: Sequence[str], values: dict[str, str]) -> Person:
+        policies = set(person.policies)
+        for group in (await self._rows.with_parents(direct)).values():
+            policies.update(group.policies)
+            for place in (f"identity.groups.ids.{group.id}", f"identity.groups.names.{group.name}"):
+                values |= _values(place, group.id, group.name, group.metadata)
+        return replace(person, policies=tuple(sorted(policies)), values=frozenset(values.items()))
+
+    async def log_in(self, accessor: str, login: Login) -> Person:
+        """Returns the entity of a login, which it creates the first time, and updates its external groups.
+
+        A new entity's name never comes from the caller. Raises LoginRefusal if the alias is unusable.
+        """
+        if not 0 < len(login.alias) <= ALIAS_CHARS_MAX:
+            raise LoginRefusal("the name of the alias is empty or too long")
+        attempts = 0
+
+        async def edit(draft: IdentityEdit) -> str:
+            nonlocal attempts
+            attempts += 1
+            entity = await self._entity_for(draft, accessor, login)
+            if entity.is_disabled:
+                return entity.id
+            claimed = [await self._rows.by_alias(GROUP, accessor, name) for name in set(login.groups)]
+            groups = {*await draft.groups_apart_from(entity, accessor), *(one.id for one in claimed if one)}
+            alias = entity.alias_in(accessor)
+            if alias is None or alias.name != login.alias:
+                alias = await self._rows.new_alias(accessor, login.alias)
+            elif groups == set(entity.groups) and (attempts > 1 or alias.metadata == login.alias_metadata):
+                return entity.id  # of simultaneous logins, any one may leave its metadata
+            alias = replace(alias, metadata=login.alias_metadata, updated_ns=self._rows.clock.time_ns())
+            aliases = (*entity.aliases_outside(accessor), alias)
+            draft.put(replace(entity, aliases=aliases, groups=tuple(sorted(groups))))
+            return entity.id
+
+        with suppress(errors.TooLarge, errors.TxnTooLarge):
+            return await self._cached((await self._rows.change(edit, is_login=True), "", None))
+        raise LoginRefusal("the login has too many groups or too much metadata")
+
+    async def _entity_for(self, draft: IdentityEdit, accessor: str, login: Login) -> IdentitySubject:
+        """Returns the entity with the login's alias, or a new one.
+
+        That of an AppRole has the role's `Login.entity` as id and name, unless a role of another mount has
+        taken them. It stays the same when the role gets a new role ID.
+        """
+        known = await self._rows.by_alias(ENTITY, accessor, login.alias)
+        if known is not None and (entity := await draft.get(ENTITY, known.id)):
+            return entity
+        if not login.entity:
+            return self._rows.new(ENTITY)
+        if (former := await self._entity(login.entity)) is None:
+            return replace(self._rows.new(ENTITY), id=login.entity, name=login.entity)
+        entity = await draft.get(ENTITY, former.id)
+        is_own = entity is not None and (not entity.aliases or entity.alias_in(accessor))
+        return entity if entity is not None and is_own else self._rows.new(ENTITY)
+
+
+def _namesake(entity: IdentitySubject | None) -> Person:
+    return Person(id=entity.id, name=entity.name, is_disabled=entity.is_disabled) if entity else NOBODY
+
+
+def _values(place: str, id_: str, name: str, metadata: Mapping[str, str]) -> dict[str, str]:
+    own = {f"{place}.id": id_, f"{place}.name": name}
+    return own | {f"{place}.metadata.{key}": text for key, text in metadata.items()}

@@ -1,0 +1,84 @@
+"""The changes that people make to their own entity: SSH keys, and the name and address for commits.
+
+The caller checks who may make them (docs/forge/accounts.md).
+"""
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentityRows, IdentitySubject
+from aspenfs.access.core.identity.ssh_keys import KEYS_MAX, PersonalKey
+
+_TEXT_BYTES_MAX: Final = 128  # of a name or address: both are in the name of one row, percent-encoded
+_EMAIL: Final = re.compile(r"[^\s@<>,;:\"]+@[^\s@<>,;:\"]+")
+
+
+class PersonalData:
+    """Reads and changes entities by their ids. Each method raises NotFound if the entity is gone."""
+
+    def __init__(self, rows: IdentityRows) -> None:
+        self._rows = rows
+
+    async def get(self, entity: str) -> IdentitySubject:
+        return _existing(await self._rows.get(ENTITY, entity))
+
+    async def set_signature(self, entity: str, full_name: str | None, email: str | None) -> None:
+        """Sets the name and address for commits; None keeps one. Raises InvalidArgument."""
+        given = {"full_name": full_name, "email": email}
+        wanted = {field: _checked(field, text.strip()) for field, text in given.items() if text is not None}
+        await self._change(
+            entity,
+            lambda one: replace(
+                one, full_name=wanted.get("full_name", one.full_name), email=wanted.get("email", one.email)
+            ),
+        )
+
+    async def add_key(self, entity: str, key: PersonalKey) -> None:
+        """Adds a key. Raises AlreadyExists if any entity has it, and InvalidArgument for one too many."""
+
+        def add(one: IdentitySubject) -> IdentitySubject:
+            if owner := self._rows.index.key_owner(key.fingerprint):
+                whose = "your" if owner == entity else "somebody else's"
+                raise errors.AlreadyExists(f"this key is in {whose} account already")
+            if len(one.ssh_keys) >= KEYS_MAX:
+                raise errors.InvalidArgument(f"an account can have {KEYS_MAX} keys: remove one first")
+            return replace(one, ssh_keys=(*one.ssh_keys, key))
+
+        await self._change(entity, add)
+
+    async def remove_key(self, entity: str, fingerprint: str) -> None:
+        """Removes a key. Raises NotFound if the entity does not have it."""
+
+        def remove(one: IdentitySubject) -> IdentitySubject:
+            kept = tuple(key for key in one.ssh_keys if key.fingerprint != fingerprint)
+            if kept == one.ssh_keys:
+                raise errors.NotFound(f"this account has no key with the fingerprint {fingerprint[:60]!r}")
+            return replace(one, ssh_keys=kept)
+
+        await self._change(entity, remove)
+
+    async def _change(self, entity: str, changed: Callable[[IdentitySubject], IdentitySubject]) -> None:
+        async def edit(draft: IdentityEdit) -> None:
+            draft.put(changed(_existing(await draft.get(ENTITY, entity))))
+
+        await self._rows.change(edit)
+
+
+def _existing(entity: IdentitySubject | None) -> IdentitySubject:
+    if entity is None:
+        raise errors.NotFound("this identity was deleted")
+    return entity
+
+
+def _checked(field: str, text: str) -> str:
+    """Returns a name or address unless git would refuse or change it."""
+    if not text.isprintable() or len(text.encode()) > _TEXT_BYTES_MAX or set(text) & set("<>"):
+        raise errors.InvalidArgument(f"{field}: may have {_TEXT_BYTES_MAX} printable bytes, without < and >")
+    if text and field == "email" and not _EMAIL.fullmatch(text):
+        raise errors.InvalidArgument("email: is not an address such as ann@example.org")
+    if text and not any(map(str.isalnum, text)):
+        raise errors.InvalidArgument(f"{field}: needs a letter or digit")
+    return text

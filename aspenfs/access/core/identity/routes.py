@@ -1,0 +1,37 @@
+"""The routes below identity/, which are part of the table in `core/routes.py`."""
+
+from typing import Final
+
+from aspenfs.access.core.schema import NONE, ApiRoute, Fields
+
+_ENTITY: Final = Fields("id name metadata policies disabled", external_id="", scim_client_id="")
+_GROUP: Final = Fields("id name metadata policies type member_entity_ids member_group_ids", scim_client_id="")
+_GROUP_ALIAS: Final = Fields("id name mount_accessor canonical_id")
+_ENTITY_ALIAS: Final = _GROUP_ALIAS | Fields("entity_id custom_metadata", external_id="", issuer="")
+_LOOKUP: Final = Fields("id name alias_id alias_name alias_mount_accessor")
+# `force` overrides conflicts between MFA secrets, of which there are none.
+_MERGE: Final = Fields("from_entity_ids to_entity_id conflicting_alias_ids_to_keep", force=(True, False))
+
+
+def _routes(kind: str, taken: Fields, *keys: str) -> list[ApiRoute]:
+    routes = [ApiRoute(f"identity/{kind}", update=taken)]
+    for key in keys:
+        others = Fields(" ".join(taken.taken - {key}), **taken.unsupported)
+        routes += [
+            ApiRoute(f"identity/{kind}/{key}", list=NONE),
+            ApiRoute(f"identity/{kind}/{key}/{{{key}}}", read=NONE, update=others, delete=NONE),
+        ]
+    return routes
+
+
+ROUTES: Final = (
+    *_routes("entity", _ENTITY, "id", "name"),
+    *_routes("entity-alias", _ENTITY_ALIAS, "id"),
+    *_routes("group", _GROUP, "id", "name"),
+    *_routes("group-alias", _GROUP_ALIAS, "id"),
+    ApiRoute("identity/entity/batch-delete", update=Fields("entity_ids")),
+    ApiRoute("identity/entity/merge", update=_MERGE),
+    ApiRoute("identity/lookup/entity", update=_LOOKUP),
+    ApiRoute("identity/lookup/group", update=_LOOKUP),
+)
+FOLDED: Final = ("identity/entity/name/{name}", "identity/group/name/{name}")

@@ -1,0 +1,277 @@
+"""Stores entities and groups. Each is one row, with its aliases and the ids of the groups that contain it.
+
+The other rows are empty: their names are an index, written in the same commit. docs/dev/design/identity.md
+lists them.
+"""
+
+import json
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from typing import Final, TypeVar
+
+from aspenfs import errors, limits
+from aspenfs.access.core.identity.index import CHANGED, TOKEN, UNIX, IdentityIndex, generated_name, segment
+from aspenfs.access.core.identity.ssh_keys import PersonalKey
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.tokens.digests import CredentialDigests
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
+
+ENTITY: Final = "entity"
+GROUP: Final = "group"
+SUBJECTS_KEPT: Final = 10_000  # parsed ones
+_EDITED: Final = "edited"
+_ROWS_MAX: Final = limits.TXN_OPS_MAX - 8  # of one commit, which has guards of its own
+_GROUPS_PER_STEP: Final = 16
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IdentityAlias:
+    """The name of an entity or external group in one auth method. `key` stands for it in the index."""
+
+    id: str
+    accessor: str
+    name: str
+    key: str
+    created_ns: int
+    updated_ns: int
+    metadata: Mapping[str, str] = field(default_factory=dict)  # from the last login
+    custom_metadata: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IdentitySubject:
+    """An entity or a group. `groups` contain it directly. `merged` are the entities that it has absorbed.
+
+    `full_name`, `email` and `ssh_keys` are set by the entity itself (`personal.py`).
+    """
+
+    kind: str
+    id: str
+    name: str
+    created_ns: int
+    updated_ns: int = 0
+    version: int = 0
+    policies: tuple[str, ...] = ()
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    aliases: tuple[IdentityAlias, ...] = ()
+    groups: tuple[str, ...] = ()
+    merged: tuple[str, ...] = ()
+    is_disabled: bool = False
+    is_external: bool = False
+    full_name: str = ""
+    email: str = ""
+    ssh_keys: tuple[PersonalKey, ...] = ()
+
+    def alias_in(self, accessor: str) -> IdentityAlias | None:
+        return next((alias for alias in self.aliases if alias.accessor == accessor), None)
+
+    def aliases_outside(self, accessor: str) -> tuple[IdentityAlias, ...]:
+        return tuple(alias for alias in self.aliases if alias.accessor != accessor)
+
+    def index_rows(self) -> set[str]:
+        kind, id_ = self.kind, self.id
+        rows: list[tuple[str, ...]] = [("name", id_, self.name), (f"{kind}-name", self.name.lower(), id_)]
+        rows += [("disabled", id_)] if self.is_disabled else []
+        rows += [("merged", former, id_) for former in self.merged]
+        rows += [("ssh-key", key.fingerprint, id_) for key in self.ssh_keys]
+        rows += [("signature", id_, f"{self.full_name}<{self.email}")] if self.full_name or self.email else []
+        for group in self.groups:
+            rows += [("in", id_, group), (f"{kind}-members", group, id_)]
+        for alias in self.aliases:
+            rows += [
+                (f"{kind}-alias", alias.accessor, alias.key, id_),
+                (f"{kind}-alias-taken", alias.accessor, alias.key),  # two first logins conflict here
+                (f"{kind}-alias-id", alias.id, id_),
+            ]
+            rows += [("account", id_, alias.name)] if (kind, alias.accessor) == (ENTITY, UNIX) else []
+        return {"/".join(map(segment, row)) for row in rows}
+
+
+class IdentityRows:
+    """Reads entities and groups through a cache, and changes them with `change`."""
+
+    def __init__(self, storage: EngineStorage, index: IdentityIndex, clock: Clock, entropy: Entropy) -> None:
+        self.storage, self.index, self.clock, self._entropy = storage, index, clock, entropy
+        self._digests = CredentialDigests(storage, entropy)
+        self._parsed: Lru[str, tuple[int, IdentitySubject]] = Lru(SUBJECTS_KEPT)
+
+    def revision_of(self, row: str) -> int:
+        stat = self.storage.stat(row)
+        return stat.revision if stat is not None else 0
+
+    async def read(self, kind: str, id_: str) -> tuple[int, IdentitySubject | None]:
+        """Returns the revision of an entity's or group's row and its content, or 0 and None."""
+        row = _row(kind, id_)
+        revision, known = self.revision_of(row), self._parsed.get(row)
+        if known is not None and known[0] == revision:
+            return known
+        entry = await self.storage.get(row) if revision else None
+        if entry is None:
+            return 0, None
+        values = json.loads(entry.value)
+        values["aliases"] = [IdentityAlias(**alias) for alias in values["aliases"]]
+        values["ssh_keys"] = [PersonalKey(**key) for key in values.get("ssh_keys", ())]
+        values = {name: tuple(value) if isinstance(value, list) else value for name, value in values.items()}
+        return self._parsed.keep(row, (entry.revision, IdentitySubject(**values)))
+
+    async def get(self, kind: str, id_: str) -> IdentitySubject | None:
+        return (await self.read(kind, id_))[1]
+
+    async def with_parents(self, ids: Iterable[str]) -> dict[str, IdentitySubject]:
+        """Returns these groups and all that contain them, by id."""
+        left, found = list(ids), dict[str, IdentitySubject]()
+        while left:
+            if (id_ := left.pop()) not in found and (group := await self.get(GROUP, id_)):
+                found[id_] = group
+                left += group.groups
+        return found
+
+    async def key_of(self, accessor: str, name: str) -> str:
+        """Returns what stands for an alias in the index. It is a digest, since a role ID is a credential."""
+        return name.lower() if accessor in (UNIX, TOKEN) else await self._digests.of(name)
+
+    async def by_alias(self, kind: str, accessor: str, name: str) -> IdentitySubject | None:
+        """Returns the entity or group with this alias. Case matters, as it does for the subject of a JWT."""
+        key = await self.key_of(accessor, name := alias_name(accessor, name))
+        found = await self.get(kind, self.index.one(f"{kind}-alias", accessor, key))
+        alias = found.alias_in(accessor) if found is not None else None
+        return found if alias is not None and alias.name == name else None
+
+    def new_id(self) -> str:
+        digits = self._entropy.random_bytes(16).hex()
+        return "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
+
+    def new(self, kind: str) -> IdentitySubject:
+        """Returns an entity or group that is not stored yet, with a new id and a name made of it."""
+        id_ = self.new_id()
+        while self.index.named(kind, generated_name(kind, id_)):
+            id_ = self.new_id()
+        return IdentitySubject(
+            kind=kind, id=id_, name=generated_name(kind, id_), created_ns=self.clock.time_ns()
+        )
+
+    async def new_alias(self, accessor: str, name: str) -> IdentityAlias:
+        key, now_ns = await self.key_of(accessor, name), self.clock.time_ns()
+        return IdentityAlias(
+            id=self.new_id(), accessor=accessor, name=name, key=key, created_ns=now_ns, updated_ns=now_ns
+        )
+
+    async def change(self, edit: Callable[["IdentityEdit"], Awaitable[T]], *, is_login: bool = False) -> T:
+        """Runs `edit` and commits what it has put, again if somebody else was faster. Returns its result."""
+        retry = Retry("identities are changed by too many at once: try again")
+        while retry.attempt():
+            draft = IdentityEdit(self, is_login)
+            result = await edit(draft)
+            with suppress(errors.Conflict):
+                await draft.commit()
+                return result
+
+
+class IdentityEdit:
+    """One attempt at a change. It fails if a row that it has read has changed.
+
+    Each change by an administrator rewrites the row `edited`, which every attempt reads. So names stay
+    unique and groups free of cycles, while logins of different entities do not hold each other up.
+    """
+
+    def __init__(self, rows: IdentityRows, is_login: bool) -> None:
+        self._rows, self._is_login = rows, is_login
+        self._guards = {_EDITED: rows.revision_of(_EDITED)}
+        self._read: dict[str, tuple[int, IdentitySubject | None]] = {}
+        self._written: dict[str, IdentitySubject | None] = {}
+
+    def exclude_logins(self) -> None:
+        """Makes the attempt fail also if a login changes any entity, as by joining a group."""
+        self._guards[CHANGED] = self._rows.revision_of(CHANGED)
+
+    async def get(self, kind: str, id_: str) -> IdentitySubject | None:
+        row = _row(kind, id_)
+        if row not in self._read:
+            self._read[row] = await self._rows.read(kind, id_)
+        return self._written.get(row, self._read[row][1])
+
+    def put(self, subject: IdentitySubject) -> None:
+        """Stores an entity or group, which must be new or come from `get`."""
+        row = _row(subject.kind, subject.id)
+        if subject != self._read.setdefault(row, (0, None))[1] or row in self._written:
+            now_ns = self._rows.clock.time_ns()
+            self._written[row] = replace(subject, updated_ns=now_ns, version=subject.version + 1)
+
+    def remove(self, subject: IdentitySubject) -> None:
+        self._written[_row(subject.kind, subject.id)] = None
+
+    async def members(self, kind: str, group: str) -> list[IdentitySubject]:
+        """Returns the entities or groups that `group` contains directly."""
+        ids = self._rows.index.below(f"{kind}-members", group)
+        return [member for id_ in ids if (member := await self.get(kind, id_))]
+
+    async def set_members(self, kind: str, group: str, wanted: Iterable[str]) -> None:
+        """Makes `wanted` the entities or groups in `group`. Raises InvalidArgument if one does not exist."""
+        missing = dict.fromkeys(wanted)
+        for member in await self.members(kind, group):
+            if member.id not in missing:
+                self.put(replace(member, groups=tuple(id_ for id_ in member.groups if id_ != group)))
+        for id_ in missing:
+            if (joining := await self.get(kind, id_)) is None:
+                raise errors.InvalidArgument(f"invalid {kind} ID {id_[:60]!r}")
+            self.put(replace(joining, groups=tuple(sorted({*joining.groups, group}))))
+
+    async def groups_apart_from(self, entity: IdentitySubject, accessor: str) -> tuple[str, ...]:
+        """Returns the groups of an entity without those that its logins at one auth method have given it."""
+        groups = [await self._rows.get(GROUP, id_) for id_ in entity.groups]
+        return tuple(group.id for group in groups if group and not group.alias_in(accessor))
+
+    async def commit(self) -> None:
+        """Writes the changes, in several commits only if they do not fit into one. Raises Conflict."""
+        changes: dict[str, bytes | None] = {}
+        expected: dict[str, int] = {}
+        for row, wanted in self._written.items():
+            revision, former = self._read[row]
+            for subject in _steps(former, wanted):
+                old, new = (one.index_rows() if one else set() for one in (former, subject))
+                if changes and (row in changes or len(changes) + len(old ^ new) >= _ROWS_MAX):
+                    done = await self._commit(changes, expected)
+                    revision, changes, expected = done if row in changes else revision, {}, {}
+                changes[row] = json.dumps(asdict(subject)).encode() if subject else None
+                expected[row], former = revision, subject
+                for gone in sorted(old - new):
+                    changes.setdefault(gone, None)  # unless it has moved to another entity
+                changes |= dict.fromkeys(sorted(new - old), b"")
+                expected |= {name: 0 for name in new - old if "-alias-taken/" in name and not self._had(name)}
+        if changes:
+            await self._commit(changes, expected)
+
+    async def _commit(self, changes: Mapping[str, bytes | None], expected: Mapping[str, int]) -> int:
+        marks = dict.fromkeys((CHANGED,) if self._is_login else (CHANGED, _EDITED), b"")
+        revision = await self._rows.storage.commit({**changes, **marks}, {**expected, **self._guards})
+        self._guards |= {row: revision for row in marks if row in self._guards}
+        return revision
+
+    def _had(self, index_row: str) -> bool:
+        formers = (self._read[row][1] for row in self._written)
+        return any(former and index_row in former.index_rows() for former in formers)
+
+
+def _steps(
+    former: IdentitySubject | None, wanted: IdentitySubject | None
+) -> Iterator[IdentitySubject | None]:
+    """Yields versions that each fit into a commit, `wanted` last. They leave groups before joining any."""
+    start, old, new = former or wanted, *({*one.groups} if one else set() for one in (former, wanted))
+    moves = [*sorted(old - new), *sorted(new - old)]
+    for count in range(_GROUPS_PER_STEP, len(moves), _GROUPS_PER_STEP):
+        assert start is not None
+        yield replace(start, groups=tuple(sorted(old ^ {*moves[:count]})))
+    yield wanted
+
+
+def _row(kind: str, id_: str) -> str:
+    return f"{kind}/{segment(id_[:200])}"
+
+
+def alias_name(accessor: str, name: str) -> str:
+    """Returns a name as the logins of that mount report it. An alias in another spelling would match none."""
+    return name.lower() if accessor.startswith("userpass_") else name

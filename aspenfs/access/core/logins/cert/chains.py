@@ -1,0 +1,104 @@
+"""Verifies that a client's certificate leads to a trusted one, and may be used to log in.
+
+These are computations only, to be run off the event loop. OpenSSL builds and validates the path (RFC 5280
+§6): signatures, times, basic and name constraints, and unknown critical extensions. Usages and strength are
+checked here. Revocation is in `revocation.py`.
+"""
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final, TypeVar
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import dsa, ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from aspenfs import errors
+from aspenfs.access.core.logins.method import LoginRefusal
+from aspenfs.crypto import pem
+
+Extension = TypeVar("Extension", bound=x509.ExtensionType)
+Chain = Sequence[x509.Certificate]  # the client's own first
+CERTIFICATES_MAX: Final = 8  # that a client shows
+CHAIN_BYTES_MAX: Final = 32 * 1024
+_FOR_CLIENTS: Final = {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
+_WEAK_HASHES: Final = ("md5", "sha1")
+
+
+def parsed(shown: Sequence[bytes]) -> Chain:
+    """Parses a client's certificates from DER. Raises LoginRefusal."""
+    if len(shown) > CERTIFICATES_MAX or sum(map(len, shown)) > CHAIN_BYTES_MAX:
+        raise LoginRefusal("the chain is too long")
+    try:
+        return [pem.certificate_of(der, "certificate") for der in shown]
+    except errors.InvalidArgument:
+        raise LoginRefusal("a certificate cannot be read") from None
+
+
+def extension(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
+    return next((one.value for one in certificate.extensions if isinstance(one.value, kind)), None)
+
+
+def is_for_clients(certificate: x509.Certificate) -> bool:
+    """Returns whether the extended key usage, if there is one, allows the authentication of clients."""
+    purposes = extension(certificate, x509.ExtendedKeyUsage)
+    return purposes is None or not _FOR_CLIENTS.isdisjoint(purposes)
+
+
+def verified(shown: Chain, trusted: Chain, now: datetime) -> Chain | None:
+    """Returns the path from `shown[0]` to one of `trusted`, or None if it names none of them as an issuer.
+
+    If the first of `trusted` is no authority, only that very certificate is trusted. Raises LoginRefusal if
+    the path is invalid at `now`.
+    """
+    if not pem.is_issuer(trusted[0]):
+        path = trusted[:1] if shown[0] == trusted[0] else None
+    elif shown[0] in trusted or {one.issuer for one in shown} & {one.subject for one in trusted}:
+        path = _validated(shown, trusted, now)
+    else:
+        path = None
+    if path is not None:
+        _check_use(path, now)
+    return path
+
+
+def _validated(shown: Chain, trusted: Chain, now: datetime) -> Chain:
+    from OpenSSL import crypto
+
+    store = crypto.X509Store()
+    store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # an intermediate may be trusted without its root
+    store.set_time(now)
+    try:
+        for authority in trusted:
+            store.add_cert(crypto.X509.from_cryptography(authority))
+        own, *others = map(crypto.X509.from_cryptography, shown)
+        return [
+            one.to_cryptography() for one in crypto.X509StoreContext(store, own, others).get_verified_chain()
+        ]
+    except crypto.X509StoreContextError as error:
+        raise LoginRefusal(f"the chain is invalid: {error}") from None
+    except crypto.Error:
+        raise LoginRefusal("a certificate cannot be read") from None
+
+
+def _check_use(path: Chain, now: datetime) -> None:
+    if not all(one.not_valid_before_utc <= now <= one.not_valid_after_utc for one in path):
+        raise LoginRefusal("a certificate has expired, or is not valid yet")
+    usage = extension(path[0], x509.KeyUsage)
+    if not all(map(is_for_clients, path)) or (usage is not None and not usage.digital_signature):
+        raise LoginRefusal("the key usage does not allow the authentication of clients")
+    try:
+        hashes = [one.signature_hash_algorithm for one in path[:-1]]  # the last is trusted as it is
+        is_weak = any(one and one.name in _WEAK_HASHES for one in hashes) or any(map(_has_weak_key, path))
+    except UnsupportedAlgorithm:
+        is_weak = True
+    if is_weak:
+        raise LoginRefusal("a key or a signature is too weak")
+
+
+def _has_weak_key(certificate: x509.Certificate) -> bool:
+    key = certificate.public_key()
+    if isinstance(key, rsa.RSAPublicKey | dsa.DSAPublicKey):
+        return key.key_size < 2048
+    return isinstance(key, ec.EllipticCurvePublicKey) and key.key_size < 224

@@ -1,0 +1,124 @@
+"""Compares the claims of a token whose signature is good with a role, and says who has logged in.
+
+Each check raises LoginRefusal. Its text may name a claim, as the role does, but never has a claim's value.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs.access.core.logins.jwt.roles import JwtRole, as_list
+from aspenfs.access.core.logins.method import Login, LoginRefusal
+from aspenfs.access.core.request import JSON
+
+SKEW_S: Final = 60  # the default leeways, as in Vault
+LIFE_S: Final = 150
+
+
+def check_token(role: JwtRole, claims: JSON, issuer: str, now_s: float) -> None:
+    """Checks the registered claims (RFC 7519 §4.1). An empty `issuer` stands for any."""
+    if issuer and claims.get("iss") != issuer:
+        raise LoginRefusal("the token is of another issuer")
+    _check_times(role, claims, now_s)
+    if role.bound_subject and claims.get("sub") != role.bound_subject:
+        raise LoginRefusal("the subject is not the role's bound_subject")
+    audiences = as_list(claims.get("aud", []))
+    if role.bound_audiences and not any(one in role.bound_audiences for one in audiences):
+        raise LoginRefusal("no audience is among the role's bound_audiences")
+    if audiences and not role.bound_audiences and role.role_type == "jwt":
+        raise LoginRefusal("the token has an audience, and the role has no bound_audiences")
+
+
+def _check_times(role: JwtRole, claims: JSON, now_s: float) -> None:
+    """Checks that the token is valid now. As in Vault, a missing end or start follows from the others."""
+    issued_s, start_s, end_s = (time_s(claims, name) for name in ("iat", "nbf", "exp"))
+    starts_s = [one for one in (issued_s, start_s) if one is not None]
+    if end_s is None:
+        if not starts_s:
+            raise LoginRefusal("the token has none of iat, nbf and exp")
+        end_s = max(starts_s) + leeway_s(role.expiration_leeway, LIFE_S)
+    skew_s = leeway_s(role.clock_skew_leeway, SKEW_S)
+    if now_s - skew_s >= end_s:
+        raise LoginRefusal("the token has expired")
+    if now_s + skew_s < max(starts_s, default=end_s - leeway_s(role.not_before_leeway, LIFE_S)):
+        raise LoginRefusal("the token is not valid yet")
+
+
+def time_s(claims: JSON, name: str) -> float | None:
+    value = claims.get(name)
+    if isinstance(value, bool) or not isinstance(value, int | float | None):
+        raise LoginRefusal(f"the claim {name} is no time")
+    return value
+
+
+def leeway_s(configured: int, default_s: int) -> int:
+    return max(configured or default_s, 0)
+
+
+def admit(name: str, role: JwtRole, claims: JSON) -> Login:
+    """Checks the bound claims of the role `name`, and returns the login that it gives."""
+    is_glob = role.bound_claims_type == "glob"
+    for claim, allowed in role.bound_claims.items():
+        values = as_list(_find(claims, claim))
+        if not any(_matches(one, value, is_glob) for one in as_list(allowed) for value in values):
+            raise LoginRefusal(f"the claim {claim} is missing, or does not match the role's bound_claims")
+    user = _find(claims, role.user_claim) if role.user_claim_json_pointer else claims.get(role.user_claim)
+    if not isinstance(user, str) or not user or not user.isprintable():
+        raise LoginRefusal(f"the user claim {role.user_claim} is missing, or is no printable text")
+    metadata = {**_metadata(role, claims), "role": name}
+    return Login(
+        alias=user,
+        parameters=role,
+        groups=_groups(role, claims),
+        metadata=metadata,
+        alias_metadata=metadata,
+        display_name=user,
+        renewal={"role": name},
+    )
+
+
+def _groups(role: JwtRole, claims: JSON) -> Sequence[str]:
+    groups = as_list(_find(claims, role.groups_claim)) if role.groups_claim else []
+    if not all(isinstance(group, str) for group in groups):
+        raise LoginRefusal(f"the groups claim {role.groups_claim} is missing, or is no list of texts")
+    return sorted({group for group in groups if group and group.isprintable()})
+
+
+def _metadata(role: JwtRole, claims: JSON) -> Mapping[str, str]:
+    found = {}
+    for claim, key in role.claim_mappings.items():
+        value = _find(claims, claim)
+        if isinstance(value, list | dict):
+            raise LoginRefusal(f"the claim {claim} of claim_mappings is a list or an object")
+        if value is not None:  # JSON can spell a lone surrogate, which nothing could store
+            found[key] = (
+                value.encode(errors="replace").decode() if isinstance(value, str) else json.dumps(value)
+            )
+    return found
+
+
+def _find(claims: JSON, name: str) -> Any:
+    """Returns a claim, or None. A name that begins with '/' is a JSON pointer (RFC 6901)."""
+    if not name.startswith("/"):
+        return claims.get(name)
+    found: Any = claims
+    for part in name.split("/")[1:]:
+        if isinstance(found, list):
+            found = {str(index): item for index, item in enumerate(found)}
+        found = found.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(found, dict) else None
+    return found
+
+
+def _matches(allowed: Any, value: Any, is_glob: bool) -> bool:
+    """Whether a claim's value is the allowed one. In a glob only `*` is special: it stands for any text."""
+    if not is_glob or "*" not in allowed:
+        return bool(allowed == value) and isinstance(allowed, bool) == isinstance(value, bool)
+    first, *middle, last = allowed.split("*")
+    if not isinstance(value, str) or not value.startswith(first):
+        return False
+    rest = value[len(first) :]
+    for part in middle:
+        if part not in rest:
+            return False
+        rest = rest[rest.index(part) + len(part) :]
+    return rest.endswith(last)

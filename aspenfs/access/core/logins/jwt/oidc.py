@@ -1,0 +1,211 @@
+"""The login in a browser: OpenID Connect's authorization code flow (Core §3.1) with PKCE (RFC 7636).
+
+A login that has begun is stored nowhere. All that its callback needs is encrypted into the parameter `state`,
+so any node can finish it, and a stranger who begins logins uses no memory and writes no row. A login that
+succeeds leaves a row until its state expires, so that the state is good once.
+`docs/dev/design/jwt.md` has the formats.
+"""
+
+import base64
+import hashlib
+import hmac
+import json
+from contextlib import suppress
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+from urllib.parse import quote_plus, urlencode, urlsplit
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from aspenfs import errors, limits
+from aspenfs.access.core.logins.jwt import claims
+from aspenfs.access.core.logins.jwt.config import JwtConfig, is_safe_url
+from aspenfs.access.core.logins.jwt.issuer import Issuer, Provider, json_of
+from aspenfs.access.core.logins.jwt.roles import JwtRole, as_list
+from aspenfs.access.core.logins.method import LoginRefusal, MethodContext
+from aspenfs.access.core.request import JSON
+from aspenfs.access.core.tokens.digests import StoredRandomKey
+from aspenfs.host.loopback import is_loopback
+
+STATE_S: Final = 600  # from `begin` to the callback, as in Vault
+EXCHANGES_MAX: Final = 32  # callbacks of one mount that wait for the provider at once, on one node
+_TEXT_CHARS_MAX: Final = 8192  # of a state and of a code
+_SEED_BYTES: Final = 24
+_USED: Final = "used/"
+
+
+class BegunLogin(NamedTuple):
+    """What a state holds. The nonce, the code verifier and the state's own key are derived from `seed`."""
+
+    seed: bytes
+    role: str
+    redirect_uri: str
+    expires_s: int
+
+    @property
+    def row(self) -> str:
+        return f"{_USED}{self.expires_s:012}-{self.seed.hex()}"
+
+
+class OidcFlow:
+    """Begins and finishes the logins in a browser of one mount."""
+
+    def __init__(self, context: MethodContext) -> None:
+        self._context, self._exchanges = context, 0
+        self._key = StoredRandomKey(context.storage, context.entropy, "key")
+
+    async def prepare(self) -> None:
+        """Creates the mount's key, which no caller without a token may cause to be written."""
+        await self._key.get()
+
+    async def begin(
+        self, issuer: Issuer, name: str, role: JwtRole, redirect_uri: str, client_nonce: str
+    ) -> str:
+        """Returns the provider's URL to which the browser goes. Raises LoginRefusal."""
+        config, provider = issuer.config, await issuer.provider()
+        if not provider.authorization_endpoint or not provider.token_endpoint:
+            raise LoginRefusal("the discovery document lacks the endpoints for a login in a browser")
+        seed = self._context.entropy.random_bytes(_SEED_BYTES)
+        plain = json.dumps([name, redirect_uri, int(self._now_s()) + STATE_S]).encode()
+        sealed = (await self._cipher(seed)).encrypt(bytes(12), plain, _bound(config, client_nonce))
+        verifier = _text(await self._derive("verifier", seed))
+        query = {
+            "client_id": config.oidc_client_id,
+            "code_challenge": _text(hashlib.sha256(verifier.encode()).digest()),
+            "code_challenge_method": "S256",
+            "nonce": _text(await self._derive("nonce", seed)),
+            "redirect_uri": redirect_uri,
+            "response_type": "code",
+            "scope": " ".join(dict.fromkeys(["openid", *role.oidc_scopes])),
+            "state": _text(seed + sealed),
+            **({"max_age": role.max_age} if role.max_age else {}),
+        }
+        endpoint = provider.authorization_endpoint
+        return f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(query)}"
+
+    async def resume(self, config: JwtConfig, state: str, client_nonce: str) -> BegunLogin:
+        """Returns the login that `state` belongs to. Raises LoginRefusal unless it may still be finished."""
+        try:
+            data = base64.urlsafe_b64decode(state[:_TEXT_CHARS_MAX] + "==")
+            seed, sealed = data[:_SEED_BYTES], data[_SEED_BYTES:]
+            plain = (await self._cipher(seed)).decrypt(bytes(12), sealed, _bound(config, client_nonce))
+        except (ValueError, InvalidTag):
+            raise LoginRefusal("the state is not of this mount, or the client nonce is another") from None
+        begun = BegunLogin(seed, *json.loads(plain))
+        if self._now_s() >= begun.expires_s or self._context.storage.stat(begun.row) is not None:
+            raise LoginRefusal("the state has expired, or has been used")
+        return begun
+
+    async def redeem(self, issuer: Issuer, role: JwtRole, begun: BegunLogin, code: str) -> JSON:
+        """Exchanges a code for an ID token, checks it, and returns its claims with those of UserInfo.
+
+        Raises LoginRefusal, or Overloaded if too many callbacks wait for the provider.
+        """
+        if not 0 < len(code) <= _TEXT_CHARS_MAX:
+            raise LoginRefusal("the provider has sent no code")
+        if self._exchanges >= EXCHANGES_MAX:
+            raise errors.Overloaded("too many logins wait for the provider: try again")
+        self._exchanges += 1
+        try:
+            provider = await issuer.provider()
+            tokens = await self._exchange(issuer, provider, begun, code)
+            found = await issuer.verify(str(tokens.get("id_token")))
+            await self._check_id_token(issuer.config, role, begun, found)
+            return {**await self._user_info(issuer, provider, tokens, found["sub"]), **found}
+        finally:
+            self._exchanges -= 1
+
+    async def finish(self, begun: BegunLogin) -> None:
+        """Uses up the state of a login that has succeeded. Raises LoginRefusal if another was faster."""
+        try:
+            await self._context.storage.commit({begun.row: b""}, {begun.row: 0})
+        except errors.Conflict:
+            raise LoginRefusal("the state has been used") from None
+
+    async def tidy(self, now_ns: int) -> None:
+        """Removes the rows of expired states, somewhat late because the nodes' clocks differ."""
+        storage, end = self._context.storage, f"{_USED}{now_ns // 10**9 - STATE_S:012}"
+        while page := list(islice(takewhile(end.__gt__, storage.walk(_USED)), limits.TXN_OPS_MAX)):
+            await storage.commit(dict.fromkeys(page))
+
+    async def _exchange(self, issuer: Issuer, provider: Provider, begun: BegunLogin, code: str) -> JSON:
+        form = {
+            "grant_type": "authorization_code",
+            "code": code,
+            "code_verifier": _text(await self._derive("verifier", begun.seed)),
+            "redirect_uri": begun.redirect_uri,
+        }
+        client, secret, headers = issuer.config.oidc_client_id, issuer.config.oidc_client_secret, {}
+        if secret and not provider.wants_secret_in_form:  # RFC 6749 §2.3.1
+            login = f"{quote_plus(client)}:{quote_plus(secret)}"
+            headers["authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
+        else:
+            form |= {"client_id": client, **({"client_secret": secret} if secret else {})}
+        url, ca_pem = provider.token_endpoint, issuer.config.oidc_discovery_ca_pem
+        basic = headers.get("authorization", "").removeprefix("Basic ")
+        hidden = secret, quote_plus(secret), basic, form["code_verifier"], code
+        try:
+            return json_of(url, await issuer.fetch(url, ca_pem=ca_pem, form=form, headers=headers), hidden)
+        except errors.Unavailable as error:
+            raise LoginRefusal(f"the code could not be exchanged: {error}") from None
+
+    async def _check_id_token(self, config: JwtConfig, role: JwtRole, begun: BegunLogin, found: JSON) -> None:
+        """Applies OpenID Connect Core §3.1.3.7."""
+        now_s, client = self._now_s(), config.oidc_client_id
+        claims.check_token(role, found, config.issuer, now_s)
+        if found.get("exp") is None or not isinstance(found.get("sub"), str):
+            raise LoginRefusal("the ID token lacks exp or sub")
+        audiences = as_list(found.get("aud"))
+        if client not in audiences or found.get("azp", client if len(audiences) == 1 else None) != client:
+            raise LoginRefusal("the ID token is for another client")
+        nonce = _text(await self._derive("nonce", begun.seed))
+        if not hmac.compare_digest(ascii(found.get("nonce")), ascii(nonce)):
+            raise LoginRefusal("the ID token has another nonce")
+        oldest_s = now_s - role.max_age - claims.leeway_s(role.clock_skew_leeway, claims.SKEW_S)
+        if role.max_age and (claims.time_s(found, "auth_time") or 0) < oldest_s:
+            raise LoginRefusal("the user has signed in longer ago than the role's max_age")
+
+    async def _user_info(self, issuer: Issuer, provider: Provider, tokens: JSON, subject: str) -> JSON:
+        """Returns the claims of UserInfo, or none if that fails. A role that needs one then refuses."""
+        url, token = provider.userinfo_endpoint, tokens.get("access_token")
+        if url and isinstance(token, str):
+            headers = {"authorization": f"Bearer {token}"}
+            with suppress(errors.Unavailable):
+                answer = await issuer.fetch(url, ca_pem=issuer.config.oidc_discovery_ca_pem, headers=headers)
+                if (found := json_of(url, answer)).get("sub") == subject:  # Core §5.3.2
+                    return found
+        return {}
+
+    async def _derive(self, purpose: str, seed: bytes) -> bytes:
+        return hmac.digest(await self._key.get(), purpose.encode() + b"\0" + seed, "sha256")
+
+    async def _cipher(self, seed: bytes) -> AESGCM:
+        """Returns the cipher of one state. Its key encrypts nothing else, so the nonce can be constant."""
+        return AESGCM(await self._derive("state", seed))
+
+    def _now_s(self) -> float:
+        return self._context.clock.time_ns() / 1e9
+
+
+def allows_redirect(role: JwtRole, uri: str) -> bool:
+    """Whether a role lists `uri`. On loopback the port is free, since a program picks it (RFC 8252 §7.3)."""
+    wanted = _without_port(uri)
+    return role.role_type == "oidc" and any(
+        wanted == _without_port(one) for one in role.allowed_redirect_uris
+    )
+
+
+def _without_port(uri: str) -> object:
+    if is_safe_url(uri, allows_loopback=True) and is_loopback((parts := urlsplit(uri)).hostname or ""):
+        return parts.scheme, parts.hostname, parts.path, parts.query
+    return uri
+
+
+def _bound(config: JwtConfig, client_nonce: str) -> bytes:
+    """Returns the associated data of a state. With it, no code goes to a provider that has not issued it."""
+    return json.dumps([config.oidc_discovery_url, config.oidc_client_id, client_nonce]).encode()
+
+
+def _text(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")

@@ -1,0 +1,114 @@
+"""The frame of all logins: turns what an auth method has verified into a token, and limits failures.
+
+`method.py` tells how to add a method.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import cast
+
+from aspenfs import errors
+from aspenfs.access.core.audit.records import AuditScope
+from aspenfs.access.core.identity.people import People
+from aspenfs.access.core.logins import addresses
+from aspenfs.access.core.logins.cert.method import CertLogins
+from aspenfs.access.core.logins.failed_logins import FailedLogins
+from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
+from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.mounts import EngineMount, MountTable
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsRequest, SecretsResponse
+from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
+from aspenfs.seams import Clock
+from aspenfs.state_machine.levels import LOGINS
+from aspenfs.state_machine.store import Store
+
+
+class Logins:
+    """Serves the routes of auth methods that need no token, and checks renewals of their tokens."""
+
+    def __init__(
+        self, mounts: MountTable, tokens: Tokens, clock: Clock, people: People, store: Store
+    ) -> None:
+        self._people, self._store = people, store
+        self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
+
+    async def attempt(
+        self,
+        entry: AuditScope,
+        mount: EngineMount,
+        caller: CallerIdentity,
+        answer: Callable[[], Awaitable[SecretsResponse]],
+    ) -> SecretsResponse:
+        """Runs `answer` for a caller who has proved nothing yet.
+
+        Raises Overloaded if the caller has failed too often, and InvalidArgument for a `LoginRefusal`.
+        """
+        with self._failures.attempt(mount.storage, caller):
+            try:
+                return await answer()
+            except LoginRefusal as refusal:
+                entry.add(reason=str(refusal))
+                raise errors.InvalidArgument(METHODS[mount.type].refusal) from None
+
+    async def login(self, entry: AuditScope, mount: EngineMount, request: SecretsRequest) -> SecretsResponse:
+        """Has the mount's method verify a login, and returns the response with the new token."""
+        login = await self._method(mount).login(request)
+        cidrs = login.parameters.token_bound_cidrs if METHODS[mount.type].checks_address else ()
+        if not addresses.allow(cidrs, request.caller.remote):
+            raise LoginRefusal("the address is outside token_bound_cidrs")
+        auth = dict(described(login, mount))
+        if self._store.level >= LOGINS:  # an AppRole logs in without that level too
+            person = await self._people.log_in(mount.accessor, login)
+            entry.add(entity=person.name, entity_id=person.id)
+            if person.is_disabled:
+                entry.add(reason="the identity is disabled")
+                raise errors.InvalidArgument(DISABLED)  # only a caller with valid credentials learns it
+            auth["identity"] = person.id
+        wanted = SecretsResponse(auth=auth, warnings=login.warnings)
+        response = await self._tokens.login(wanted, f"{mount.path}/{request.path}")
+        assert response.auth is not None
+        entry.add(token=response.auth["accessor"])
+        return response
+
+    async def terms(self, token: Token, caller: CallerIdentity) -> JSON:
+        """Returns the limits for renewing a login's token. Raises InvalidArgument if its method refuses."""
+        found = await self._mounts.find(token.path)
+        if found is None or found[0].type not in METHODS:
+            raise errors.InvalidArgument("the auth method of this token is gone: log in again")
+        return _limits(await self._method(found[0]).renew(token, caller))
+
+    async def would_repeat(self, path: str, caller: CallerIdentity) -> bool:
+        """Whether a login by certificate at `path` would give the policies and metadata that `caller` has."""
+        found = await self._mounts.find(path)
+        method = found and self._mounts.engine(found[0])
+        return isinstance(method, CertLogins) and await method.would_repeat(caller)
+
+    def _method(self, mount: EngineMount) -> AuthMethod:
+        return cast("AuthMethod", self._mounts.engine(mount))
+
+
+def described(login: Login, mount: EngineMount) -> JSON:
+    """Returns the description of a login's token, from which `Tokens.login` creates it."""
+    parameters, name = login.parameters, mount.path.removeprefix("auth/").replace("/", "-")
+    return {
+        **_limits(parameters),
+        "policies": parameters.token_policies,
+        "no_default_policy": parameters.token_no_default_policy,
+        "display_name": f"{name}-{login.display_name}" if login.display_name else mount.type,
+        "entity": login.entity,
+        "metadata": login.metadata,
+        "login": login.renewal,
+        "renewable": login.renewable,
+        "num_uses": parameters.token_num_uses,
+        "bound_cidrs": parameters.token_bound_cidrs,
+        "token_type": parameters.kind(mount.tuning),
+    }
+
+
+def _limits(parameters: TokenParameters) -> JSON:
+    return {
+        "ttl": parameters.token_ttl,
+        "max_ttl": parameters.token_max_ttl,
+        "explicit_max_ttl": parameters.token_explicit_max_ttl,
+        "period": parameters.token_period,
+    }

@@ -1,0 +1,223 @@
+"""auth/userpass: people log in with a name and a password. Paths and fields are Vault's.
+
+Passwords are hashed by Argon2id (RFC 9106), off the event loop. Each login computes one hash, also for a name
+that is unknown or locked out, so its time does not show which names exist.
+
+    user/NAME       a user, with the hash in the PHC string format
+    lockout/…       see `lockout.py`
+"""
+
+import hmac
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import Final
+
+from cryptography.exceptions import InvalidKey
+from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.logins import names, role_fields
+from aspenfs.access.core.logins.lockout import Lockouts
+from aspenfs.access.core.logins.method import (
+    TOKEN_FIELDS,
+    AuthMethodType,
+    Login,
+    LoginRefusal,
+    MethodContext,
+    TokenParameters,
+)
+from aspenfs.access.core.request import (
+    DONE,
+    JSON,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.schema import NONE, ApiRoute, Fields
+from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.lru import Lru
+from aspenfs.state_machine.retry import Retry
+
+PASSWORD_BYTES_MAX: Final = 1024
+TOKENS_KEPT: Final = 10_000
+# OWASP's parameters for Argon2id. If they change, hashes of the former ones take another time than the decoy.
+MEMORY_KIB: Final = 19 * 1024
+ITERATIONS: Final = 2
+_SALT_BYTES: Final = 16
+_DECOY: Final = f"$argon2id$v=19$m={MEMORY_KIB},t={ITERATIONS},p=1${'A' * 22}${'A' * 43}"  # of no password
+_OLDER: Final = {
+    "policies": "token_policies",
+    "ttl": "token_ttl",
+    "max_ttl": "token_max_ttl",
+    "bound_cidrs": "token_bound_cidrs",
+}
+_A_USER: Final = "auth/userpass/users/{username}"
+_PASSWORD: Final = Fields("password", password_hash="")  # which is one of bcrypt
+_USER: Final = TOKEN_FIELDS | _PASSWORD | Fields(" ".join(_OLDER), alias_metadata=None)
+_ROUTES: Final = (
+    ApiRoute("auth/userpass/login/{username}", update=Fields("password"), is_login=True),
+    ApiRoute("auth/userpass/users", list=NONE),
+    ApiRoute(_A_USER, read=NONE, create=_USER, update=_USER, delete=NONE),
+    ApiRoute(f"{_A_USER}/password", update=_PASSWORD),
+    ApiRoute(f"{_A_USER}/policies", update=Fields("policies token_policies")),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PasswordUser(TokenParameters):
+    """A stored user."""
+
+    hashed: str = field(default="", repr=False)
+
+
+def hash_password(password: bytes, salt: bytes) -> str:
+    hasher = Argon2id(salt=salt, length=32, iterations=ITERATIONS, lanes=1, memory_cost=MEMORY_KIB)
+    return hasher.derive_phc_encoded(password)
+
+
+def is_password(password: bytes, hashed: str) -> bool:
+    """Returns whether `hashed` is the hash of `password`. The comparison takes constant time."""
+    try:
+        Argon2id.verify_phc_encoded(password, hashed)
+    except InvalidKey:
+        return False
+    return True
+
+
+class PasswordUsers:
+    """The engine of a userpass mount."""
+
+    def __init__(self, context: MethodContext) -> None:
+        self._context, self._storage = context, context.storage
+        self.lockouts = Lockouts("userpass", context.storage, context.clock, context.entropy, context.tuned)
+        self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)
+        self._kept_key = context.entropy.random_bytes(32)
+
+    async def login(self, request: SecretsRequest) -> Login:
+        name, password = request.path.removeprefix("login/").lower(), _password(request.data)
+        user, _ = await self._read(name)
+        hashed = user.hashed if user is not None else _DECOY
+        is_right = await self._context.login_work(partial(is_password, password, hashed))
+        user, _ = await self._read(name)  # the hash may have waited for seconds
+        is_free = await self.lockouts.admits(name, is_right if user is not None else None)
+        if user is None:
+            raise LoginRefusal("unknown user")
+        if not is_free:
+            raise LoginRefusal("locked out")
+        if not is_right or user.hashed != hashed:
+            raise LoginRefusal("wrong password")
+        return Login(
+            alias=name,
+            parameters=user,
+            metadata={"username": name},
+            display_name=name,
+            renewal={"name": name},
+        )
+
+    async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
+        user, _ = await self._read(token.login["name"])
+        if user is None:
+            raise errors.InvalidArgument("the user of this token has been deleted")
+        user.check_same_policies(token)
+        return user
+
+    async def kept_token(self, name: str, password: str) -> str | None:
+        """Returns the token that `keep_token` has for this password, unless the user has changed since.
+
+        Any other password drops it. So each guess costs a login, with its hash, limit and lockout.
+        """
+        proof, kept = await self._proof(name, password), self._kept.get(name)
+        if kept is not None and proof and hmac.compare_digest(kept[0], proof):
+            return kept[1]
+        self._kept.drop(name)
+        return None
+
+    async def keep_token(self, name: str, password: str, login: Callable[[], Awaitable[str]]) -> str:
+        """Returns the token from `login`, and keeps it in memory, for clients that repeat the password."""
+        proof, token = await self._proof(name, password), await login()
+        return self._kept.keep(name, (proof, token))[1]
+
+    async def _proof(self, name: str, password: str) -> bytes:
+        """Returns a quick digest of a password and the user's revision; b"" if the user is locked out."""
+        _, revision = await self._read(name)
+        digest = hmac.digest(self._kept_key, f"{revision} {password}".encode(), "sha256")
+        return b"" if await self.lockouts.is_locked(name) else digest
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        name, _, below = request.path.removeprefix("users/").lower().partition("/")
+        match request.operation:
+            case SecretsOperation.LIST:
+                return names.listed(self._storage.names("user/"))
+            case SecretsOperation.READ:
+                user, _ = await self._read(name)
+                if user is None:
+                    raise errors.NotFound
+                values = {**asdict(user), "alias_metadata": {}}
+                del values["hashed"]
+                used = {older: newer for older, newer in _OLDER.items() if values[newer]}
+                return SecretsResponse(data=role_fields.shown(values, used))
+            case SecretsOperation.DELETE:
+                await self._storage.commit({f"user/{name}": None})
+                if await self.lockouts.is_locked(name):
+                    await self.lockouts.unlock(name)
+                return DONE
+        return await self._write(names.checked(name, "username"), below, request)
+
+    async def exists(self, path: str) -> bool:
+        return self._storage.stat(f"user/{path.removeprefix('users/').lower()}") is not None
+
+    async def tidy(self, now_ns: int) -> None:
+        await self.lockouts.tidy()
+
+    async def _read(self, name: str) -> tuple[PasswordUser | None, int]:
+        """Returns a user and the revision of its row, or None and 0."""
+        entry = await self._storage.get(f"user/{name[:200]}")  # longer than any name, and short for a row
+        return (None, 0) if entry is None else (PasswordUser(**json.loads(entry.value)), entry.revision)
+
+    async def _write(self, name: str, below: str, request: SecretsRequest) -> SecretsResponse:
+        """Creates or changes a user. The request's route has let only its own fields pass."""
+        context, data, hashed, retry = self._context, request.data, "", Retry()
+        if below == "password" or data.get("password") not in (None, ""):
+            salt = context.entropy.random_bytes(_SALT_BYTES)
+            hashed = await context.login_work(partial(hash_password, _password(data), salt))
+        while retry.attempt():
+            former, revision = await self._read(name)
+            user = role_fields.changed(former or PasswordUser(), data, _OLDER)
+            if former is None and request.operation is not SecretsOperation.CREATE:
+                raise errors.InvalidArgument("username does not exist")
+            if former is not None and request.operation is SecretsOperation.CREATE:  # which may not overwrite
+                raise errors.Conflict("somebody else has just created this user: try again")
+            user = replace(user, hashed=hashed or user.hashed)
+            if not user.hashed:
+                raise errors.InvalidArgument("missing password")
+            warnings, row = user.check(context.tuned(), former), f"user/{name}"
+            if hashed and _password(data).endswith((b"\n", b"\r")):
+                warnings = [
+                    *warnings,
+                    "the password ends with a line break, which nobody can type at a login",
+                ]
+            with suppress(errors.Conflict):  # another request has changed the user meanwhile
+                await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
+                return SecretsResponse(warnings=warnings)
+
+
+def _password(data: JSON) -> bytes:
+    password = fields.text(data, "password", "").encode(errors="surrogatepass")
+    if not password:
+        raise errors.InvalidArgument("missing password")
+    if len(password) > PASSWORD_BYTES_MAX:
+        raise errors.InvalidArgument(f"password: may have {PASSWORD_BYTES_MAX} bytes at most")
+    return password
+
+
+METHOD: Final = AuthMethodType(
+    PasswordUsers,
+    _ROUTES,
+    refusal="invalid username or password, or locked out after failed logins",
+    folded=(_A_USER,),
+)

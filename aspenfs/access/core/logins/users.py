@@ -1,0 +1,220 @@
+"""auth/unix: assigns policies to local processes by the uid and gid that the kernel reports.
+
+    users/ann   {"uid": 1000, "policies": ["team-a"], "hosts": ["web-*"]}
+
+If several rules match, their policies add up. Without a match, a process has only `default`. The rule `root`
+exists from the start and gives uid 0 of every host all rights; it can be changed and removed. The rows:
+
+    user/NAME   a rule
+    changed     rewritten with each rule, so that its revision validates caches. It lists the latest
+                changes, and a node rereads only those rules. If it is empty, a node rereads all rules.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.request import (
+    DONE,
+    JSON,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.storage import EngineStorage
+
+ID_MAX: Final = (1 << 32) - 2  # the last one means "nobody given" to the kernel
+USERS_MAX: Final = 10_000
+CHANGES_LISTED: Final = 32
+ATTEMPTS: Final = 3  # to add to the list of changes, before it is emptied instead
+_PAGE: Final = 500
+_CHANGED: Final = "changed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnixUser:
+    """A rule that gives policies to one uid or one gid. `hosts` are patterns of node names, which may contain
+    '*'.
+    """
+
+    name: str
+    uid: int | None = None
+    gid: int | None = None
+    policies: Sequence[str] = ()
+    hosts: Sequence[str] = ("*",)
+
+    @property
+    def ids(self) -> tuple[int | None, int | None]:
+        return self.uid, self.gid
+
+
+ROOT_USER: Final = UnixUser(name="root", uid=0, policies=("root",))
+
+
+class UnixUsers:
+    """The engine of auth/unix. It caches all rules, because `identify` runs for each open(2)."""
+
+    def __init__(self, storage: EngineStorage) -> None:
+        self._storage = storage
+        self._revision = -1
+        self._users: dict[str, UnixUser] = {}
+        self._by_ids: dict[tuple[int | None, int | None], dict[str, UnixUser]] = {}
+
+    async def identify(self, uid: int, gid: int, pid: int | None, host: str) -> CallerIdentity:
+        """Returns the identity of a process on the node `host`. Without a matching rule it has only the
+        policy `default`.
+        """
+        await self._refresh()
+        fitting = [
+            user
+            for ids in ((uid, None), (None, gid))
+            for user in self._by_ids.get(ids, {}).values()
+            if any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)
+        ]
+        policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
+        entity = min((user.name for user in fitting if user.uid is not None), default="")
+        return CallerIdentity(
+            name=f"uid {uid}", policies=tuple(policies), entity=entity, uid=uid, gid=gid, pid=pid
+        )
+
+    async def named(self, name: str) -> UnixUser | None:
+        """Returns the uid rule with this name, ignoring case but preferring an exact match; None if there is
+        none.
+        """
+        await self._refresh()
+        wanted = name.lower()
+        found = [
+            user for user in self._users.values() if user.uid is not None and user.name.lower() == wanted
+        ]
+        return min(found, key=lambda user: (user.name != name, user.name), default=None)
+
+    async def _refresh(self) -> None:
+        """Updates the cache from the stored rules. A rule that changes meanwhile is reread by the
+        next call.
+        """
+        changed = self._storage.stat(_CHANGED)
+        while self._revision < (changed.revision if changed is not None else 0):
+            former = self._revision
+            revision, changes = await self._changes()
+            if any(before == former for before, _ in changes):
+                stale = {name for before, name in changes if before >= former}
+            else:
+                stale = {ROOT_USER.name, *self._users, *self._storage.names("user/")}
+            found = await self._read_rules(sorted(stale))
+            if self._revision == former:  # else another call was faster, and may have read newer rules
+                for name, user in found.items():
+                    self._set(name, user)
+                self._revision = revision
+
+    async def _changes(self) -> tuple[int, list[tuple[int, str]]]:
+        """Returns the revision of the row `changed`, and its list of (previous revision, name of the changed
+        rule).
+        """
+        entry = await self._storage.get(_CHANGED)
+        return (entry.revision, json.loads(entry.value or b"[]")) if entry is not None else (0, [])
+
+    async def _read_rules(self, wanted: Sequence[str]) -> dict[str, UnixUser | None]:
+        found: dict[str, UnixUser | None] = {}
+        for at in range(0, len(wanted), _PAGE):
+            page = wanted[at : at + _PAGE]
+            entries = await self._storage.get_many([f"user/{name}" for name in page])
+            for name, entry in zip(page, entries, strict=True):
+                absent = ROOT_USER if name == ROOT_USER.name else None
+                found[name] = _read(entry.value) if entry is not None else absent
+        return found
+
+    def _set(self, name: str, user: UnixUser | None) -> None:
+        if (former := self._users.pop(name, None)) is not None:
+            del self._by_ids[former.ids][name]
+            if not self._by_ids[former.ids]:
+                del self._by_ids[former.ids]
+        if user is not None:
+            self._users[name] = self._by_ids.setdefault(user.ids, {})[name] = user
+
+    # --- Engine ---
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        kind, _, name = request.path.rstrip("/").partition("/")
+        if kind != "users":
+            raise errors.NotFound(f"no handler for this path: auth/unix has users/, not {request.path}")
+        await self._refresh()
+        known = self._users.get(name)
+        match request.operation:
+            case SecretsOperation.LIST:
+                return names.listed(sorted(self._users))
+            case SecretsOperation.READ:
+                if known is None:
+                    raise errors.NotFound
+                return SecretsResponse(data=asdict(known))
+            case SecretsOperation.DELETE:
+                if known is not None:
+                    await self._write(name, None)
+                return DONE
+        user = _changed(known or UnixUser(name=names.checked(name, "user name")), request.data)
+        if "root" in user.policies and "root" not in request.caller.policies:
+            raise errors.InvalidArgument("policies: only who has root can give it")
+        if known is None and len(self._users) >= USERS_MAX:
+            raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
+        await self._write(name, user)
+        return DONE
+
+    async def exists(self, path: str) -> bool:
+        name = path.partition("/")[2]
+        return name == "root" or self._storage.stat(f"user/{name}") is not None
+
+    async def tidy(self, now_ns: int) -> None:
+        pass
+
+    async def _write(self, name: str, user: UnixUser | None) -> None:
+        """Stores a rule, or deletes it if `user` is None. A deleted `root` leaves a tombstone, or the
+        built-in rule would return.
+        """
+        row = json.dumps(asdict(user) if user is not None else None).encode()
+        is_gone = user is None and name != ROOT_USER.name
+        rule = {f"user/{name}": None if is_gone else row}
+        for _ in range(ATTEMPTS):
+            revision, changes = await self._changes()
+            listed = json.dumps([*changes, (revision, name)][-CHANGES_LISTED:]).encode()
+            with suppress(errors.Conflict):
+                await self._storage.commit({**rule, _CHANGED: listed}, {_CHANGED: revision})
+                return
+        await self._storage.commit({**rule, _CHANGED: b""})
+
+
+def _read(row: bytes) -> UnixUser | None:
+    value: dict[str, Any] | None = json.loads(row)
+    return UnixUser(**value) if value is not None else None
+
+
+def _changed(user: UnixUser, data: JSON) -> UnixUser:
+    unknown = data.keys() - {*UnixUser.__slots__}
+    if unknown:
+        raise errors.InvalidArgument(f"{min(unknown)} is unknown; a user has uid or gid, policies and hosts")
+    changes: dict[str, Any] = {}
+    ids = {name: _id(data, name) for name in ("uid", "gid") if data.get(name) not in (None, "")}
+    if len(ids) == 2:
+        raise errors.InvalidArgument("uid and gid: a rule has one of them; write two rules")
+    if ids:
+        changes |= {"uid": None, "gid": None, **ids}
+    if "policies" in data:
+        changes["policies"] = names.policies(fields.texts(data, "policies"), default=False)
+    if "hosts" in data:
+        changes["hosts"] = [host.lower() for host in fields.texts(data, "hosts")]
+    user = replace(user, **changes)
+    if user.uid is None and user.gid is None:
+        raise errors.InvalidArgument("missing uid or gid")
+    return user
+
+
+def _id(data: Mapping[str, Any], name: str) -> int:
+    number = fields.integer(data, name, -1)
+    if not 0 <= number <= ID_MAX:
+        raise errors.InvalidArgument(f"{name}: {number} is not from 0 to {ID_MAX}")
+    return number

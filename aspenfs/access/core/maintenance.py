@@ -1,0 +1,95 @@
+"""Periodic maintenance of the secrets, run by one unsealed node: expiry, and resealing after a key rotation.
+
+Every step may safely run twice, or on two nodes at once: each change is committed only if its row is
+unchanged since it was read. The row `s/c/upkeep` holds the start time of the last run, so that only one node
+runs in each period.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+from aspenfs import errors
+from aspenfs.access.core.logins import lockout
+from aspenfs.access.core.storage import ENTRIES, ENTRIES_END, SealedStorage, split_row_key, term_of
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
+
+if TYPE_CHECKING:
+    from aspenfs.access.core.router import AccessCore
+
+TURN: Final = b"s/c/upkeep"
+PERIOD_S: Final = 60
+ROWS_PER_STEP: Final = 200
+
+
+class SecretsMaintenance:
+    def __init__(self, core: "AccessCore") -> None:
+        self._core = core
+
+    async def take_turn(self) -> bool:
+        """Runs the maintenance if it is due and this node claims the turn first. Returns whether it ran."""
+        core = self._core
+        if not core.seal.is_open:
+            return False
+        await core.seal.sets.catch_up()
+        for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
+            await lockouts.save()
+        row, now_ns = core.store.get(TURN), core.clock.time_ns()
+        began_ns = int.from_bytes(row.value, "big") if row is not None else 0
+        if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:
+            await core.opened().tokens.expire(now_ns)  # their certificates do not wait for the next turn
+            return False
+        same = compare_mod_revision(TURN, EQUAL, row.mod_revision if row is not None else 0)
+        if not (await core.store.txn([same], [put(TURN, now_ns.to_bytes(8, "big"))])).succeeded:
+            return False
+        await self.tidy(now_ns)
+        await self.reseal()
+        return True
+
+    async def tidy(self, now_ns: int) -> None:
+        await self._core.seal.refresh()
+        for engine in await self._core.opened().engines():
+            await engine.tidy(now_ns)
+
+    async def reseal(self) -> int:
+        """Re-encrypts the rows of older terms with the current one, then drops those terms. Returns the
+        number of rows.
+
+        Only terms that were old when the pass began are dropped. No row can be written with them any more
+        (`RowKeys.guards`), so the walk finds all of their rows. A rotation during the pass is left to the
+        next one. Raises Corrupt at the end if a row cannot be decrypted; its term is kept.
+        """
+        core, count = self._core, 0
+        former = set((await core.seal.terms())[:-1])
+        if not former:
+            return 0
+        opened, start = core.opened(), ENTRIES
+        damaged: dict[int, errors.Corrupt] = {}
+        while page := core.store.range(start, ENTRIES_END, limit=ROWS_PER_STEP):
+            start = page[-1][0] + b"\0"
+            for key, record in page:
+                if (term := term_of(record.value)) in former:
+                    mount, path = split_row_key(key)
+                    try:
+                        count += await self._seal_row(opened.storage(mount), path)
+                    except errors.Corrupt as error:
+                        damaged[term] = error
+        for term in sorted(former - damaged.keys()):
+            await core.seal.drop_term(term)
+        if damaged:
+            raise damaged[min(damaged)]
+        return count
+
+    async def _seal_row(self, storage: SealedStorage, path: str) -> int:
+        """Rewrites a row with its present value and the current term. Returns 1, or 0 if the row has been
+        deleted.
+        """
+        retry = Retry(f"{path} changes all the time")
+        while retry.attempt():
+            entry = await storage.get(path)
+            if entry is None:
+                return 0
+            try:
+                await storage.commit({path: entry.value}, {path: entry.revision})
+                return 1
+            except errors.Conflict:
+                continue

@@ -1,0 +1,362 @@
+"""Evaluates a caller's policies for a request, by Vault's rules.
+
+Only one rule applies to a path. An exact match wins. Among matching wildcard rules, the winner is the one
+whose first wildcard is furthest to the right, then one that does not end in '*', then the one with fewer '+',
+then the longer one. Rules of several policies for the same path are merged, and `deny` wins.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.access.core.policies import parameters, rules
+from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, SUDO, AclRule, Parameters
+from aspenfs.access.core.request import JSON, NO_DATA, SecretsOperation
+
+_BITS: Final = {operation: CAPABILITIES[operation.value] for operation in SecretsOperation}
+DEFAULT_TEXT: Final = """\
+# Every token and every user has this policy. It can be changed.
+
+# Look at the own token, renew it, end it.
+path "auth/token/lookup-self" { capabilities = ["read", "update"] }
+path "auth/token/renew-self"  { capabilities = ["update"] }
+path "auth/token/revoke-self" { capabilities = ["update"] }
+
+# What may I do there?
+path "sys/capabilities-self" { capabilities = ["update"] }
+
+# Leases: whoever has the id may renew and look.
+path "sys/leases/renew"  { capabilities = ["update"] }
+path "sys/leases/lookup" { capabilities = ["update"] }
+
+# Wrapped answers.
+path "sys/wrapping/wrap"   { capabilities = ["update"] }
+path "sys/wrapping/lookup" { capabilities = ["update"] }
+path "sys/wrapping/unwrap" { capabilities = ["update"] }
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class AclPolicy:
+    name: str
+    rules: Sequence[AclRule]
+
+    @classmethod
+    def parse(cls, name: str, text: str) -> "AclPolicy":
+        """Parses a policy in HCL or JSON. Raises InvalidArgument, which names the policy, the line and the
+        cause.
+        """
+        try:
+            return cls(name, rules.read(text))
+        except errors.InvalidArgument as error:
+            raise errors.InvalidArgument(f"policy {name}: {error}") from None
+
+
+ROOT_POLICY: Final = AclPolicy("root", ())  # it may do everything
+
+
+class _TrieNode(NamedTuple):
+    """A node in the trie of wildcard rules, which has one level for each path segment."""
+
+    named: dict[str, "_TrieNode"]
+    any: list["_TrieNode"]  # behind '+': none or one
+    prefixes: dict[str, AclRule]  # how the next segment may begin, for rules that end with '*'
+    lengths: list[int]  # of `prefixes`, the longest first
+    ends: list[AclRule]  # the rule that ends here: none or one
+
+
+def _new_node() -> _TrieNode:
+    return _TrieNode({}, [], {}, [], [])
+
+
+class Acl:
+    """The merged rules of a caller's policies, indexed for fast checks. `entity` and `values` are
+    substituted into path templates.
+    """
+
+    def __init__(
+        self, policies: Iterable[AclPolicy], entity: str = "", values: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        policies, known = tuple(policies), dict(values)
+        self.is_root = any(policy.name == "root" for policy in policies)
+        self._wild = _new_node()
+        self._ranks: dict[str, int] = {}
+        merged: dict[str, AclRule] = {}
+        for policy in policies:
+            for rule in policy.rules:
+                for path in rules.paths_for(rule, entity, known):
+                    merged[path] = (
+                        _merge_rules(merged[path], rule) if path in merged else replace(rule, path=path)
+                    )
+        wild = [rule for rule in merged.values() if rule.path.endswith("*") or "+" in rule.path.split("/")]
+        for rank, rule in enumerate(sorted(wild, key=_precedence)):
+            self._ranks[rule.path] = rank
+            self._insert(rule)
+        self._rules = merged
+        self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
+        self._ways = [path.split("/") for path, rule in merged.items() if not rule.allows & DENY]
+
+    def capabilities(self, path: str) -> Sequence[str]:
+        """Returns the capabilities on `path` as `sys/capabilities` reports them: ["root"], ["deny"] or a
+        sorted list.
+        """
+        if self.is_root:
+            return ["root"]
+        rule = self._find(path, listing=path.endswith("/"))
+        allows = rule.allows if rule is not None else 0
+        return sorted(word for word, bit in CAPABILITIES.items() if allows & bit) or ["deny"]
+
+    def check(
+        self,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON | None = NO_DATA,
+        *,
+        sudo: bool = False,
+        wrap_ttl_s: int = 0,
+    ) -> None:
+        """Raises AccessDenied unless the request is allowed. With `sudo`, that capability is required too.
+
+        If `data` is None, the fields are not known yet, as when a file is opened, and the rules on parameters
+        are skipped.
+        """
+        if not self.allows(operation, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s):
+            raise errors.AccessDenied(f"permission denied: no policy allows {operation.value} on {path}")
+
+    def allows(
+        self,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON | None = NO_DATA,
+        *,
+        sudo: bool = False,
+        wrap_ttl_s: int = 0,
+    ) -> bool:
+        if self.is_root:
+            return True
+        rule = self._find(path, listing=operation is SecretsOperation.LIST)
+        if rule is None or not rule.allows & _BITS[operation] or (sudo and not rule.allows & SUDO):
+            return False
+        if (rule.wrapping_min_s or rule.wrapping_max_s) and not _fits(rule, wrap_ttl_s):
+            return False
+        if data is None or not (rule.required or rule.denied or rule.allowed):
+            return True
+        return operation in (SecretsOperation.LIST, SecretsOperation.DELETE) or parameters.satisfy(data, rule)
+
+    def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
+        """Whether a rule without conditions on parameters or wrapping allows the operation on `path`."""
+        return self.is_root or _is_free(self._find(path, listing=False), operation)
+
+    def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
+        """Whether `allows_freely` holds for every path that begins with `prefix`.
+
+        One rule must match them all, and every rule that could override it for some must allow it too.
+        """
+        segments = prefix.split("/")
+        covering = [rank for path, rank in self._ranks.items() if _covers(path.split("/"), segments)]
+        if not covering:
+            return self.is_root
+        least = max(covering)
+        return self.is_root or all(
+            _is_free(rule, operation)
+            for path, rule in self._rules.items()
+            if self._ranks.get(path, least) >= least and _meets(path.split("/"), segments)
+        )
+
+    def has_capitals(self, path: str) -> bool:
+        """Whether the rule that applies to `path` has capital letters in its own path."""
+        rule = self._find(path, listing=False)
+        return rule is not None and rule.path != rule.path.lower()
+
+    def reaches(self, path: str) -> bool:
+        """Whether any rule grants something at `path` or below it. The caller may then traverse that
+        directory.
+        """
+        segments = path.rstrip("/").split("/")
+        return self.is_root or any(_leads(way, segments) for way in self._ways)
+
+    def creates_below(self, path: str) -> bool:
+        """Whether the caller may create something below `path`, and so may make that directory.
+
+        Each rule for longer paths yields one path to test, since a more specific rule may override it there.
+        """
+        segments = path.split("/")
+        rests = (way[len(segments) :] for way in self._ways if _leads(way, segments))
+        return any(
+            self.allows(SecretsOperation.CREATE, "/".join([path, *rest]), None) for rest in rests if rest
+        )
+
+    def sudo_paths(self, operation: SecretsOperation) -> list[str]:
+        """Returns the sorted paths of the rules that have both the operation and `sudo`."""
+        bits = _BITS[operation] | SUDO
+        return (
+            ["*"]
+            if self.is_root
+            else sorted(p for p, rule in self._rules.items() if rule.allows & bits == bits)
+        )
+
+    def _find(self, path: str, listing: bool) -> AclRule | None:
+        """Returns the rule that applies to `path`, or None. For a listing, the path is tried with and without
+        a final '/'.
+        """
+        if not listing or path.endswith("//"):  # a rule for keys/ does not list the keys below "/"
+            return self._exact.get(path) or self._match(path)
+        bare = path.rstrip("/")
+        rule = self._exact.get(bare + "/") or self._exact.get(bare)
+        if rule is not None:
+            return rule
+        inner, outer = self._match(bare + "/"), self._match(bare)
+        return inner if outer is None or (inner is not None and inner.allows & DENY) else outer
+
+    def _insert(self, rule: AclRule) -> None:
+        *segments, last = rule.path.split("/")
+        place = self._wild
+        for segment in segments:
+            place = _next(place, segment)
+        if last.endswith("*"):
+            place.prefixes[last[:-1]] = rule
+            if len(last) - 1 not in place.lengths:
+                place.lengths.append(len(last) - 1)
+                place.lengths.sort(reverse=True)
+        else:
+            _next(place, last).ends.append(rule)
+
+    def _match(self, path: str) -> AclRule | None:
+        places, found = [self._wild], []
+        for segment in path.split("/"):
+            onward = []
+            for named, any_, prefixes, lengths, _ in places:
+                for length in lengths:
+                    rule = prefixes.get(segment[:length])
+                    if rule is not None:
+                        found.append(rule)
+                        break
+                if segment in named:
+                    onward.append(named[segment])
+                onward += any_
+            places = onward
+            if not places:
+                break
+        for place in places:
+            found += place.ends
+        return max(found, key=lambda rule: self._ranks[rule.path]) if found else None
+
+
+class ScopedAcl(Acl):
+    """Allows what `scope`, which has capabilities by path, and every one of `bounds` allow."""
+
+    def __init__(self, scope: Mapping[str, Sequence[str]], bounds: Sequence[Acl]) -> None:
+        bits = {path: sum(CAPABILITIES[word] for word in set(words)) for path, words in scope.items()}
+        super().__init__([AclPolicy("scope", [AclRule(path=path, allows=bits[path]) for path in scope])])
+        self._bounds = bounds
+
+    def capabilities(self, path: str) -> Sequence[str]:
+        others = (bound.capabilities(path) for bound in self._bounds)
+        return sorted(set(super().capabilities(path)).intersection(*others)) or ["deny"]
+
+    def allows(
+        self,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON | None = NO_DATA,
+        *,
+        sudo: bool = False,
+        wrap_ttl_s: int = 0,
+    ) -> bool:
+        checks = (super().allows, *(bound.allows for bound in self._bounds))
+        return all(check(operation, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s) for check in checks)
+
+    def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
+        checks = (super().allows_freely, *(bound.allows_freely for bound in self._bounds))
+        return all(check(operation, path) for check in checks)
+
+    def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
+        checks = (super().allows_all, *(bound.allows_all for bound in self._bounds))
+        return all(check(operation, prefix) for check in checks)
+
+
+def _leads(way: Sequence[str], segments: Sequence[str]) -> bool:
+    """Whether the rule path `way` can match the path `segments` or something below it."""
+    for number, segment in enumerate(segments):
+        if number == len(way):
+            return False
+        if way[number].endswith("*") and number == len(way) - 1:
+            return segment.startswith(way[number][:-1])
+        if way[number] not in ("+", segment):
+            return False
+    return True
+
+
+def _is_free(rule: AclRule | None, operation: SecretsOperation) -> bool:
+    if rule is None or not rule.allows & _BITS[operation]:
+        return False
+    return not (rule.required or rule.denied or rule.allowed or rule.wrapping_min_s or rule.wrapping_max_s)
+
+
+def _covers(way: Sequence[str], prefix: Sequence[str]) -> bool:
+    """Whether the rule path `way` matches every path with a prefix, whose last segment is incomplete."""
+    return (
+        way[-1].endswith("*")
+        and len(way) <= len(prefix)
+        and all(one in ("+", segment) for one, segment in zip(way[:-1], prefix, strict=False))
+        and prefix[len(way) - 1].startswith(way[-1][:-1])
+    )
+
+
+def _meets(way: Sequence[str], prefix: Sequence[str]) -> bool:
+    """Whether the rule path `way` matches some path with such a prefix."""
+    for number, (one, segment) in enumerate(zip(way, prefix, strict=False), 1):
+        if one.endswith("*") and segment.startswith(one[:-1]):
+            return True
+        if one != "+" and not (one.startswith(segment) if number == len(prefix) else one == segment):
+            return False
+    return len(way) >= len(prefix)
+
+
+def _next(place: _TrieNode, segment: str) -> _TrieNode:
+    if segment != "+":
+        return place.named.setdefault(segment, _new_node())
+    if not place.any:
+        place.any.append(_new_node())
+    return place.any[0]
+
+
+def _precedence(rule: AclRule) -> tuple[int, bool, int, int, str]:
+    """Returns the sort key of a wildcard rule. Among matching rules, the greatest key wins."""
+    segments = rule.path.split("/")
+    bare = rule.path.removesuffix("*")
+    plus = segments.count("+")
+    first = sum(len(segment) + 1 for segment in segments[: segments.index("+")]) if plus else len(bare)
+    return first, bare == rule.path, -plus, len(bare), bare
+
+
+def _merge_rules(one: AclRule, other: AclRule) -> AclRule:
+    """Merges two rules for the same path. As in Vault, a restriction in either one applies to the result."""
+    if (one.allows | other.allows) & DENY:
+        return AclRule(path=one.path, allows=DENY)
+    return AclRule(
+        path=one.path,
+        allows=one.allows | other.allows,
+        allowed=_merge_parameters(one.allowed, other.allowed),
+        denied=_merge_parameters(one.denied, other.denied),
+        required=tuple(dict.fromkeys((*one.required, *other.required))),
+        wrapping_min_s=_least(one.wrapping_min_s, other.wrapping_min_s),
+        wrapping_max_s=_least(one.wrapping_max_s, other.wrapping_max_s),
+    )
+
+
+def _merge_parameters(one: Parameters, other: Parameters) -> Parameters:
+    values = dict(one)
+    for name, more in other.items():
+        known = values.get(name)
+        values[name] = () if known is not None and not (known and more) else (*(known or ()), *more)
+    return values
+
+
+def _least(one: int, other: int) -> int:
+    return min(one, other) if one and other else one or other
+
+
+def _fits(rule: AclRule, wrap_ttl_s: int) -> bool:
+    return bool(wrap_ttl_s) and rule.wrapping_min_s <= wrap_ttl_s <= (rule.wrapping_max_s or wrap_ttl_s)

@@ -1,0 +1,116 @@
+"""Stores policies, and builds and caches the `Acl` of each caller."""
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.policies import rules
+from aspenfs.access.core.policies.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy, ScopedAcl
+from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.lru import Lru
+
+ROWS: Final = "policy/"
+POLICY_BYTES_MAX: Final = 512 * 1024
+NAME_BYTES_MAX: Final = 128
+ACLS_KEPT: Final = 1_000
+POLICIES_KEPT: Final = 10_000
+_BUILT_IN: Final = ("root", "default")
+
+
+class PolicyStore:
+    """The stored policies. Each is a row with its text exactly as it was written.
+
+    `takes_new_syntax` returns whether all members understand the syntax that `rules.is_new_syntax` detects.
+    """
+
+    def __init__(self, storage: EngineStorage, takes_new_syntax: Callable[[], bool] = lambda: True) -> None:
+        self._storage, self._takes_new_syntax = storage, takes_new_syntax
+        self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
+        self._acls: Lru[Hashable, tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
+
+    def names(self) -> Sequence[str]:
+        return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
+
+    async def text(self, name: str) -> str | None:
+        name = _normalized_name(name)
+        if name == "root":
+            return ""
+        entry = await self._storage.get(ROWS + name)
+        if entry is None:
+            return DEFAULT_TEXT if name == "default" else None
+        return entry.value.decode()
+
+    async def write(self, name: str, text: str) -> None:
+        """Validates and stores a policy. Raises InvalidArgument with the line and the cause if it
+        is invalid.
+        """
+        name = _normalized_name(name)
+        if name == "root":
+            raise errors.InvalidArgument("cannot update 'root' policy")
+        if len(text.encode()) > POLICY_BYTES_MAX:
+            raise errors.TooLarge(f"a policy has {POLICY_BYTES_MAX} bytes at most")
+        AclPolicy.parse(name, text)
+        if not self._takes_new_syntax() and rules.is_new_syntax(text):
+            raise errors.InvalidArgument(
+                f"policy {name}: older members would misread its bare CR line ends, an object among the "
+                "values of a parameter, or a template of metadata, aliases or groups: upgrade all members "
+                "first, or write the policy without these"
+            )
+        await self._storage.commit({ROWS + name: text.encode()})
+
+    async def delete(self, name: str) -> None:
+        name = _normalized_name(name)
+        if name in _BUILT_IN:
+            raise errors.InvalidArgument(f"cannot delete {name!r} policy")
+        await self._storage.commit({ROWS + name: None})
+
+    async def acl(self, identity: CallerIdentity) -> Acl:
+        """Returns the combined rules of a caller's policies. A policy that does not exist allows nothing."""
+        if "root" in identity.policies:
+            return _ROOT
+        own = await self._combined(identity.policies, identity)
+        if not identity.scope:
+            return own
+        # The policies of the login that made the token grant it nothing, but what they deny stays denied.
+        return ScopedAcl(identity.scope, (own, await self._combined(identity.maker_policies, identity)))
+
+    async def _combined(self, policies: Sequence[str], identity: CallerIdentity) -> Acl:
+        held, values = (*policies, *identity.person.policies), identity.person.values
+        key = held, identity.entity, values
+        revisions = [self._revision(name) for name in held]
+        known = self._acls.get(key)
+        if known is not None and known[0] == revisions:
+            return known[1]
+        acl = Acl([policy for name in held if (policy := await self._policy(name))], identity.entity, values)
+        self._acls.keep(key, (revisions, acl))
+        return acl
+
+    def _revision(self, name: str) -> int:
+        stat = self._storage.stat(ROWS + name)
+        return stat.revision if stat is not None else 0
+
+    async def _policy(self, name: str) -> AclPolicy | None:
+        revision, known = self._revision(name), self._parsed.get(name)
+        if known is not None and known[0] == revision:
+            return known[1]
+        text = await self.text(name)
+        if text is None:
+            return None
+        try:
+            policy = AclPolicy.parse(name, text)
+        except errors.InvalidArgument:  # release 0.2.0 took the text behind a bare CR for part of a comment
+            policy = AclPolicy.parse(name, rules.as_formerly_read(text))
+        self._parsed.keep(name, (revision, policy))
+        return policy
+
+
+_ROOT: Final = Acl([ROOT_POLICY])
+
+
+def _normalized_name(name: str) -> str:
+    """Returns a policy's name in lower case, as Vault stores it. Raises InvalidArgument if it is invalid."""
+    name = name.strip().lower()
+    if not name or "/" in name or "\0" in name or len(name.encode()) > NAME_BYTES_MAX:
+        raise errors.InvalidArgument(f"not a name of a policy: {name[:40]!r}")
+    return name

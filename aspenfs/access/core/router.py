@@ -1,0 +1,479 @@
+"""Routes requests from all interfaces: authenticates the caller, checks policies, calls the engine, audits.
+
+    files, CLI, HTTP ──► AccessCore.request ──► identity ──► policy ──► engine ──► audit ──► response
+
+The engines are created in `unsealed.py`. The routes of sys/ and auth/ are listed in `routes.py` and handled
+in `system/`, `logins/` and `tokens/`. The keys are managed in `seal/`.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.access.core import routes
+from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
+from aspenfs.access.core.engine_types import EngineType
+from aspenfs.access.core.executor import Executor, run_inline
+from aspenfs.access.core.identity.people import Accounts, People, no_accounts
+from aspenfs.access.core.logins.method import Fetch, no_fetch
+from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.policies.policy import Acl
+from aspenfs.access.core.request import (
+    JSON,
+    NO_DATA,
+    NOBODY,
+    CallerIdentity,
+    ExactPath,
+    Person,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
+from aspenfs.access.core.seal.state import KeyHolderClient, Seal
+from aspenfs.access.core.system.engine import SystemEngine
+from aspenfs.access.core.system.status import ALONE, NodeDescription, SystemStatus
+from aspenfs.access.core.target import RequestTarget
+from aspenfs.access.core.tokens.tokens import check_enabled
+from aspenfs.access.core.unsealed import UnsealedCore
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.store import Store
+
+_SEALED: Final = {route.path: route for route in routes.SEALED}
+
+
+class CallerCredentials(NamedTuple):
+    """What a caller presents: a token, or the ids that the kernel reports for a local process."""
+
+    token: str | None = None
+    uid: int | None = None
+    gid: int | None = None
+    pid: int | None = None
+    remote: str = ""
+    client: str = ""  # the name of the client mount whose token this is
+    certificates: tuple[bytes, ...] = ()  # the chain that it has shown in TLS, as DER with its own first
+
+
+class AccessCore:
+    """The entry point of access control on one node, and through it of the secrets engines.
+
+    `host` returns the node's name, for user rules that apply to some hosts only. `owner` is the uid that runs
+    the daemon; it is treated as root. `inherited` is a table that the daemon's successor gets.
+    """
+
+    engine_types: Mapping[str, EngineType] = {}
+
+    def __init__(
+        self,
+        store: Store,
+        keys: KeyHolderClient,
+        clock: Clock,
+        entropy: Entropy,
+        host: Callable[[], str] = str,
+        members: Callable[[Seal], ClusterUnseal | None] = lambda _: None,
+        work: Executor = run_inline,
+        owner: int = 0,
+        audit: Audit | None = None,
+        node: NodeDescription = ALONE,
+        inherited: dict[str, Any] | None = None,
+        fetch: Fetch = no_fetch,
+        login_work: Executor = run_inline,
+        accounts: Accounts = no_accounts,
+    ) -> None:
+        self._login_work, self._accounts = login_work, accounts
+        self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
+        self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
+        self.seal = Seal(store, keys, clock, entropy, inherited)
+        self.members = members(self.seal)
+        self.status = SystemStatus(self.seal, clock, node)
+        self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
+        self._opened: tuple[bytes, UnsealedCore] | None = None
+
+    def register(self, engine_types: Mapping[str, EngineType]) -> None:
+        """Adds types of engines that can be mounted. Call it before the node is unsealed."""
+        assert self._opened is None
+        self.engine_types = {**self.engine_types, **engine_types}
+
+    def opened(self) -> UnsealedCore:
+        """Returns the engines and stores that need the keys. Raises Sealed if the node is sealed."""
+        if not self.seal.keys.term:  # init needs them before the node counts as open
+            raise self.seal.refusal()
+        realm = self.seal.needed().realm
+        if self._opened is None or self._opened[0] != realm:
+            opened = UnsealedCore(
+                self.store,
+                self.seal,
+                self.clock,
+                self.entropy,
+                self.work,
+                realm,
+                self._system(),
+                self._fetch,
+                self._login_work,
+                self._accounts,
+                self.engine_types,
+            )
+            self._opened = realm, opened
+        return self._opened[1]
+
+    def _system(self) -> SystemEngine:
+        return SystemEngine(
+            self.store,
+            self.seal,
+            self.status,
+            self.entropy,
+            self.audit,
+            self.members,
+            self.opened,
+            self.close,
+        )
+
+    async def close(self) -> None:
+        """Seals this node and drops everything that the engines have cached, including private keys."""
+        self._opened = None
+        await self.seal.seal(by_request=True)
+
+    async def request(
+        self,
+        caller: CallerCredentials,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON,
+        *,
+        wrap_ttl_s: int = 0,
+        barrier: bool = True,
+    ) -> SecretsResponse:
+        """Authenticates, authorizes, executes and audits one request. Raises the errors listed in
+        `request.py`.
+
+        `path` includes the mount: "secret/data/app". Pass `barrier=False` if the store is known to be up to
+        date.
+        """
+        if self.seal.takeover is not None:
+            await self.seal.takeover.wait()
+        path = path if isinstance(path, ExactPath) else clean(path)
+        if path not in _SEALED:
+            if barrier:
+                await self.store.barrier()  # to see revocations made on other nodes
+            await self.seal.prepare()
+            shown = (await self.opened().path_hashes.load())(path)
+        elif operation is SecretsOperation.READ:
+            return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
+        else:
+            shown = path
+        with self._entry(caller, operation, shown) as entry:
+            if path in _SEALED:
+                response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
+            else:
+                response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
+            entry.answered(response)
+            return response
+
+    def _entry(
+        self,
+        who: CallerCredentials,
+        operation: SecretsOperation,
+        shown: str,
+        known: CallerIdentity | None = None,
+    ) -> AuditScope:
+        _, uid, gid, pid, remote, client, _ = who
+        access = AuditRecord(operation, shown, uid=uid, gid=gid, pid=pid, remote=remote, client=client)
+        entry = AuditScope(self.audit, lambda: self.store.revision, access)
+        if known is not None:
+            entry.identified(known)
+        return entry
+
+    async def _answer_sealed(
+        self, caller: CallerCredentials, operation: SecretsOperation, path: str, data: JSON, wrap_ttl_s: int
+    ) -> SecretsResponse:
+        is_root = caller.token is None and caller.uid in (0, self.owner)
+        request = SecretsRequest(operation, path.removeprefix("sys/"), data, anonymous_identity(caller))
+        handler = partial(self._system().handle_sealed, is_host_root=is_root)
+        return _unwrapped(await _SEALED[path].fields(operation).answer(request, handler), wrap_ttl_s)
+
+    async def _answer(
+        self,
+        entry: AuditScope,
+        caller: CallerCredentials,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON,
+        wrap_ttl_s: int,
+    ) -> SecretsResponse:
+        opened = self.opened()
+        target = RequestTarget(opened.mounts, await opened.mounts.find(path), path, operation)
+        if target.is_open:
+            identity = anonymous_identity(caller)
+        else:
+            identity = await self._identify(opened, caller, entry, is_use=not target.is_preflight)
+            if operation is SecretsOperation.UPDATE and await target.creates():
+                operation = SecretsOperation.CREATE
+            target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s)
+        if target.is_open and target.mount.type in METHODS:
+            login = partial(opened.logins.login, entry, target.mount) if target.is_login else None
+            answer = partial(target.handle, operation, data, identity, login)
+            response = await opened.logins.attempt(entry, target.mount, identity, answer)
+        else:
+            response = await target.handle(operation, data, identity)
+        response = await opened.leases.begin(response, target.mount.path, path, identity)
+        if not target.can_be_wrapped:
+            return _unwrapped(response, wrap_ttl_s)
+        covered = await opened.wrapping.cover(response, wrap_ttl_s, path, entry.access.entity_id)
+        warnings = response.warnings if covered is response else [*response.warnings, *covered.warnings]
+        return replace(covered, warnings=warnings, mount_type=target.mount_type)
+
+    async def _identify(
+        self,
+        opened: UnsealedCore,
+        caller: CallerCredentials,
+        entry: AuditScope | None = None,
+        *,
+        is_use: bool = True,
+    ) -> CallerIdentity:
+        if caller.token is not None:
+            known = await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use, entry=entry)
+            return replace(known, certificates=caller.certificates) if caller.certificates else known
+        if caller.uid is None or caller.gid is None:
+            raise errors.AccessDenied("permission denied: show a token")
+        uid = 0 if caller.uid == self.owner else caller.uid
+        known = await opened.users.identify(uid, caller.gid, caller.pid, self.host())
+        if (person := await opened.people.of_user(uid, caller.gid)) is not NOBODY:
+            known = replace(known, entity=person.name_for(known.entity), person=person)
+            if entry is not None:
+                entry.identified(known)
+            check_enabled(person)
+        return known
+
+    async def authorizer(self, caller: CallerCredentials) -> "Authorizer":
+        """Authenticates a caller once for many paths. The result is cached until the store changes.
+
+        Raises Sealed if the node is sealed.
+        """
+        if not self.seal.is_open:
+            self._authorizers.clear()
+            raise self.seal.refusal()
+        known, revision = self._authorizers.get(caller), self.store.revision
+        if known is not None:
+            return known
+        await self.seal.prepare()
+        opened = self.opened()
+        hashed = await opened.path_hashes.load()
+        refusal = self._entry(caller, SecretsOperation.READ, hashed("secrets"))
+        try:
+            identity = await self._identify(opened, caller, refusal)
+        except errors.AccessDenied:
+            if refusal.access.entity:  # it is disabled, and no request will follow that could be audited
+                with refusal:
+                    raise
+            raise
+        who = caller._replace(uid=identity.uid, gid=identity.gid, pid=identity.pid)
+        authorizer = Authorizer(
+            identity,
+            await opened.policies.acl(identity),
+            lambda operation, path: self._entry(who, operation, hashed(path), identity),
+            partial(self.request, caller, barrier=False),  # the VFS has waited for the store
+        )
+        return self._authorizers.keep(caller, authorizer, revision)
+
+    async def admit(self, caller: CallerCredentials, path: str) -> "Authorizer":
+        """Authenticates a caller for one request to another tree. Raises Sealed or AccessDenied.
+
+        Nothing is cached, because a token can expire without any change of the store. The audit trail records
+        the attempt as a read of `path`.
+        """
+        await self.seal.prepare()
+        opened = self.opened()
+        with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
+            identity = await self._identify(opened, caller, entry)
+            return Authorizer(identity, await opened.policies.acl(identity))
+
+    async def admit_person(
+        self, find: Callable[[People], Awaitable[Person]], proof: str, caller: CallerCredentials, path: str
+    ) -> "Authorizer":
+        """Admits, like `admit`, an entity that another program has authenticated, such as sshd by a key.
+
+        It has the policies of the entity and its groups. `proof` stands in the audit trail in place of an
+        accessor. Raises Sealed, and AccessDenied if `find` returns NOBODY or a disabled entity.
+        """
+        await self.seal.prepare()
+        opened = self.opened()
+        with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
+            person = await find(opened.people)
+            known = CallerIdentity(name=proof, entity=person.name, remote=caller.remote, person=person)
+            entry.identified(replace(known, token=proof))
+            if person is NOBODY:
+                raise errors.AccessDenied("permission denied: nobody has this key or name")
+            check_enabled(person)
+            return Authorizer(known, await opened.policies.acl(known))
+
+    async def permit(
+        self,
+        caller: CallerCredentials,
+        operation: SecretsOperation,
+        path: str,
+        allows: Callable[["Authorizer"], bool],
+        *,
+        is_repeated: bool = False,
+    ) -> "Authorizer":
+        """Authenticates a caller like `admit`, after a barrier, and refuses it unless `allows` returns true.
+
+        The audit trail records `operation` on `path` with that outcome. A check that `is_repeated` for a
+        running request consumes no use of the token, and is recorded only if it fails.
+        """
+        if self.seal.takeover is not None:
+            await self.seal.takeover.wait()
+        await self.store.barrier()
+        await self.seal.prepare()
+        opened = self.opened()
+        entry = self._entry(caller, operation, (await opened.path_hashes.load())(path))
+        with nullcontext() if is_repeated else entry:
+            try:
+                identity = await self._identify(opened, caller, entry, is_use=not is_repeated)
+                authorizer = Authorizer(identity, await opened.policies.acl(identity))
+                if not allows(authorizer):
+                    raise errors.AccessDenied(
+                        f"permission denied: no policy allows {operation.value} on {path}"
+                    )
+            except errors.AccessDenied:
+                with entry if is_repeated else nullcontext():
+                    raise
+        return authorizer
+
+    async def is_login_current(self, caller: CallerCredentials, path: str) -> bool:
+        """Whether a caller's token is valid, and its certificates would get one like it at `path` now.
+
+        It neither writes nor audits. Raises Sealed.
+        """
+        await self.store.barrier()
+        await self.seal.prepare()
+        opened = self.opened()
+        try:
+            return await opened.logins.would_repeat(path, await self._identify(opened, caller, is_use=False))
+        except errors.AccessDenied:
+            return False
+
+    async def revoke_own(self, identity: CallerIdentity) -> None:
+        """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""
+        opened, update = self.opened(), SecretsOperation.UPDATE
+        path = (await opened.path_hashes.load())("auth/token/revoke-self")
+        with self._entry(CallerCredentials(remote=identity.remote), update, path, identity):
+            await opened.tokens.handle(SecretsRequest(update, "revoke-self", {}, identity))
+
+
+def _unwrapped(response: SecretsResponse, wrap_ttl_s: int) -> SecretsResponse:
+    """Returns a response that cannot be wrapped, adding a warning if the caller requested wrapping."""
+    if not wrap_ttl_s:
+        return response
+    return replace(response, warnings=[*response.warnings, "answers of this path cannot be wrapped"])
+
+
+def anonymous_identity(caller: CallerCredentials) -> CallerIdentity:
+    """Returns the identity for paths that need no authentication. The token is not checked."""
+    return CallerIdentity(
+        name="anybody",
+        uid=caller.uid,
+        gid=caller.gid,
+        pid=caller.pid,
+        shown=caller.token or "",
+        remote=caller.remote,
+        certificates=caller.certificates,
+    )
+
+
+async def _refuse(operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:
+    raise errors.AccessDenied(f"permission denied: {operation.value} on {path}")
+
+
+class Authorizer:
+    """An authenticated caller with its policies, for code that checks many paths.
+
+    Files use `request` for each access to a value. The other checks serve what precedes it: attributes,
+    listings, and opening a file that has no content yet. `with record(operation, path)` audits the enclosed
+    work.
+    """
+
+    def __init__(
+        self,
+        identity: CallerIdentity,
+        acl: Acl,
+        entry: Callable[[SecretsOperation, str], AuditScope] = unrecorded,
+        send: Callable[[SecretsOperation, str, JSON], Awaitable[SecretsResponse]] = _refuse,
+    ) -> None:
+        self.identity, self._acl, self.record, self._send = identity, acl, entry, send
+
+    async def request(self, operation: SecretsOperation, path: str, data: JSON = NO_DATA) -> SecretsResponse:
+        """Sends a request through `AccessCore.request` as this caller, so its current policies apply."""
+        return await self._send(operation, path, data)
+
+    def through(
+        self, send: Callable[[SecretsOperation, str, JSON], Awaitable[SecretsResponse]]
+    ) -> "Authorizer":
+        """Returns the same caller, whose requests go to `send`."""
+        return Authorizer(self.identity, self._acl, self.record, send)
+
+    def may(self, operation: SecretsOperation, path: str, data: JSON | None = None) -> bool:
+        return self._acl.allows(operation, path, _as_known(operation, data))
+
+    def may_sudo(self, operation: SecretsOperation, path: str) -> bool:
+        """Whether one rule allows both the operation and `sudo`."""
+        return self._acl.allows(operation, path, sudo=True)
+
+    def sudo_paths(self, operation: SecretsOperation) -> list[str]:
+        return self._acl.sudo_paths(operation)
+
+    def may_freely(self, operation: SecretsOperation, path: str) -> bool:
+        return self._acl.allows_freely(operation, path)
+
+    def may_all(self, operation: SecretsOperation, prefix: str) -> bool:
+        return self._acl.allows_all(operation, prefix)
+
+    def may_reach(self, path: str) -> bool:
+        """Whether the policies allow any operation at `path` or below it."""
+        return self._acl.reaches(path)
+
+    def may_create_below(self, path: str) -> bool:
+        return self._acl.creates_below(path)
+
+    def hide(self, path: str) -> errors.NotFound:
+        """Returns the NotFound to raise for a secret that the caller may not see. Audits it as
+        AccessDenied.
+        """
+        with self.record(SecretsOperation.READ, path) as entry:
+            entry.add(result=errors.AccessDenied.__name__)
+        return errors.NotFound(path)
+
+    async def check(self, operation: SecretsOperation, path: str) -> None:
+        """Raises AccessDenied unless the operation is allowed. Writes an audit record in either case."""
+        with self.record(operation, path):
+            self._acl.check(operation, path, _as_known(operation, None))
+
+    def require(self, operation: SecretsOperation, path: str) -> None:
+        """Raises AccessDenied unless the operation is allowed. Only a refusal is audited."""
+        if not self.may(operation, path):
+            with self.record(operation, path):
+                self._acl.check(operation, path, _as_known(operation, None))
+
+
+def _as_known(operation: SecretsOperation, data: JSON | None) -> JSON | None:
+    """Returns the fields to check against a policy. Without `data`: None (not known yet) for a write, else no
+    fields.
+    """
+    return (
+        NO_DATA
+        if data is None and operation not in (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+        else data
+    )
+
+
+def clean(path: str) -> str:
+    """Strips '/' from both ends of a path. Raises InvalidArgument for a NUL or an empty, '.' or
+    '..' segment.
+    """
+    path = path.strip("/")
+    if "\0" in path or any(part in ("", ".", "..") for part in path.split("/")):
+        raise errors.InvalidArgument(f"not a path: {path[:80]!r}")
+    return path

@@ -1,0 +1,220 @@
+"""Holds the root key and the keyring, and performs every operation that needs them.
+
+    shares (3 of 5) ──combine──► unseal key ──opens──► root key ──opens──► keyring ──derives──► keys of rows
+    an age identity ────────────────────────opens──────────┘
+
+`KeyHolder` runs in the key process (`access/service/keyholder/process.py`), whose memory is neither
+swapped nor dumped. Only encrypted bytes, shares and the keys of single rows go in and out; the root key and
+the keyring never reach the daemon in clear. The caller stores the encrypted forms in the replicated state.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from aspenfs import errors
+from aspenfs.access.core.seal.keyring import KEY_BYTES, Derivation, Keyring, check_shares
+from aspenfs.crypto.age import file as age
+from aspenfs.crypto.age.keys import read_identities, read_recipients
+from aspenfs.crypto.shamir import combine, split
+from aspenfs.seams import Entropy
+
+_NONCE_BYTES: Final = 12
+_ROOT_AAD: Final = b"aspenfs secrets root key 1"
+
+
+class GeneratedKeys(NamedTuple):
+    """The result of an init or a rekey: the shares, the root key sealed by the key they combine to, and the
+    sealed keyring.
+    """
+
+    shares: Sequence[bytes]
+    root: bytes
+    keyring: bytes
+
+
+class KeyHolder:
+    """The root key and the keyring in memory. It is sealed until `offer_share` or `open_root` succeeds."""
+
+    def __init__(self, entropy: Entropy) -> None:
+        self._entropy = entropy
+        self._root: bytes | None = None
+        self._keyring: Keyring | None = None
+        self._offered: dict[bytes, None] = {}
+        self._proving: dict[str, dict[bytes, None]] = {}
+
+    def __repr__(self) -> str:
+        return f"<KeyHolder {'open' if self._keyring else 'sealed'}>"  # never a key
+
+    @property
+    def term(self) -> int:
+        return self._keyring.term if self._keyring is not None else 0
+
+    @property
+    def progress(self) -> int:
+        """The number of shares submitted so far in the current unseal attempt."""
+        return len(self._offered)
+
+    def _open(self) -> tuple[bytes, Keyring]:
+        if self._root is None or self._keyring is None:
+            raise errors.Sealed
+        return self._root, self._keyring
+
+    # --- making keys ---
+
+    def found(self, shares: int, threshold: int) -> GeneratedKeys:
+        """Generates a new root key, keyring and shares, and leaves the holder unsealed."""
+        check_shares(shares, threshold)
+        self._make()
+        return self.share_anew(shares, threshold)
+
+    def found_with(self, key: bytes) -> GeneratedKeys:
+        """Generates a new root key and keyring for an existing unseal key. The result has no shares."""
+        self._make()
+        return self._sealed_by(key, [])
+
+    def _make(self) -> None:
+        self._root = self._entropy.random_bytes(KEY_BYTES)
+        self._keyring = Keyring.new(self._entropy)
+
+    def share_anew(self, shares: int, threshold: int) -> GeneratedKeys:
+        """Seals the root key with a new unseal key, and splits that into shares. The old shares do not open
+        the result.
+        """
+        check_shares(shares, threshold)
+        key = self._entropy.random_bytes(KEY_BYTES)
+        return self._sealed_by(key, [key] if shares == 1 else split(key, shares, threshold, self._entropy))
+
+    def _sealed_by(self, key: bytes, parts: Sequence[bytes]) -> GeneratedKeys:
+        (root, keyring), nonce = self._open(), self._entropy.random_bytes(_NONCE_BYTES)
+        sealed = nonce + AESGCM(key).encrypt(nonce, root, _ROOT_AAD)
+        return GeneratedKeys(parts, sealed, keyring.seal(root, self._entropy))
+
+    # --- opening ---
+
+    def offer_share(self, share: bytes, threshold: int, root: bytes, keyring: bytes) -> int:
+        """Adds a key share, and unseals at the threshold. Returns the number of shares so far; 0 once
+        unsealed.
+
+        Raises AccessDenied, and discards all submitted shares, if together they do not decrypt `root`.
+        """
+        if self._keyring is not None:
+            return 0
+        self._offered[share] = None
+        if len(self._offered) < threshold:
+            return len(self._offered)
+        offered = list(self._offered)
+        self._offered.clear()
+        self.open_root(_decrypt_root(offered, root), keyring)
+        return 0
+
+    def prove(self, purpose: str, share: bytes, threshold: int, root: bytes) -> int:
+        """Adds a key share to authorize the operation `purpose`, such as a rekey.
+
+        Returns the number of shares so far, or 0 once the threshold is reached and they are valid. Raises
+        AccessDenied if they are not.
+        """
+        given = self._proving.setdefault(purpose, {})
+        given[share] = None
+        if len(given) < threshold:
+            return len(given)
+        del self._proving[purpose]
+        if _decrypt_root(list(given), root) != self._open()[0]:
+            raise errors.AccessDenied("these shares are not those of these secrets")
+        return 0
+
+    def check_set(self, shares: Sequence[bytes], root: bytes) -> None:
+        """Raises AccessDenied unless `shares` decrypt `root`. Works while sealed, and keeps no key."""
+        _decrypt_root(shares, root)
+
+    def give_up(self, purpose: str) -> None:
+        """Discards the shares that `prove` has collected for `purpose`."""
+        self._proving.pop(purpose, None)
+
+    def forget_shares(self) -> None:
+        self._offered.clear()
+
+    def open_root(self, root: bytes, keyring: bytes) -> None:
+        """Unseals with the plain root key. Raises AccessDenied if it does not decrypt `keyring`."""
+        opened = Keyring.open(keyring, root)
+        self._root, self._keyring = root, opened
+
+    def wrap_root(self, recipient: str) -> bytes:
+        """Returns the root key encrypted for an age recipient, whose identity can then unseal
+        without shares.
+        """
+        root, _ = self._open()
+        return b"".join(age.encrypt([root], read_recipients(recipient), self._entropy))
+
+    def unwrap_root(self, identities: bytes, wrapped: Sequence[bytes], keyring: bytes) -> None:
+        """Unseals with the first age file in `wrapped` that `identities` decrypt. Raises AccessDenied if
+        there is none.
+        """
+        known = read_identities(identities)
+        for each in wrapped:
+            try:
+                root = b"".join(age.decrypt([each], known))
+            except errors.AccessDenied:
+                continue
+            return self.open_root(root, keyring)
+        raise errors.AccessDenied("none of these identities opens the secrets")
+
+    def seal(self) -> None:
+        """Discards the root key, the keyring and all submitted shares."""
+        self._root = self._keyring = None
+        self._offered.clear()
+        self._proving.clear()
+
+    # --- the keyring ---
+
+    def terms(self) -> Sequence[int]:
+        return self._open()[1].terms
+
+    def load(self, keyring: bytes) -> int:
+        """Replaces the keyring with a sealed one from the store. Returns its current term."""
+        root, _ = self._open()
+        self._keyring = Keyring.open(keyring, root)
+        return self._keyring.term
+
+    def rotated(self) -> bytes:
+        """Returns the sealed keyring with a new term added. It takes effect by `load`, after it is
+        committed.
+        """
+        root, keyring = self._open()
+        return keyring.rotated(self._entropy).seal(root, self._entropy)
+
+    def without(self, term: int) -> bytes:
+        """Returns the sealed keyring without `term`, which no row may need any more. It takes effect by
+        `load`.
+        """
+        root, keyring = self._open()
+        return keyring.without(term).seal(root, self._entropy)
+
+    def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
+        _, keyring = self._open()
+        return [keyring.row_key(term, salt) for term, salt in wanted]
+
+    def derive_by(self, keyring: bytes, wanted: Sequence[Derivation]) -> Sequence[bytes | None]:
+        """Derives row keys from the sealed `keyring` instead of the loaded one; None for a term that it
+        lacks.
+
+        Raises AccessDenied if the root key does not decrypt `keyring`.
+        """
+        opened = Keyring.open(keyring, self._open()[0])
+        terms = set(opened.terms)
+        return [opened.row_key(term, salt) if term in terms else None for term, salt in wanted]
+
+
+def _decrypt_root(shares: Sequence[bytes], root: bytes) -> bytes:
+    """Combines `shares` and decrypts the sealed root key with the result. Raises AccessDenied if
+    that fails.
+    """
+    try:
+        key = shares[0] if len(shares) == 1 else combine(shares)
+        return AESGCM(key).decrypt(root[:_NONCE_BYTES], root[_NONCE_BYTES:], _ROOT_AAD)
+    except (InvalidTag, ValueError, errors.InvalidArgument):
+        raise errors.AccessDenied(
+            f"these {len(shares)} shares do not open the secrets: one or more is wrong; start again"
+        ) from None

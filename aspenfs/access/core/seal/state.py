@@ -1,0 +1,405 @@
+"""The seal state of this node: initializing, unsealing, sealing and key rotation.
+
+The inputs are rows that are readable while sealed: the share sets (`share_sets.py`), the init marker
+(`init_state.py`) and the encrypted keyring in `s/c/keyring`. The plain keys stay behind `KeyHolderClient`.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from aspenfs import errors
+from aspenfs.access.core.seal import init_state
+from aspenfs.access.core.seal.keyring import Derivation, check_shares, has_former_terms
+from aspenfs.access.core.seal.share_sets import (
+    NO_SECRETS,
+    SPARE,
+    SealConfig,
+    ShareSet,
+    ShareSets,
+    digest,
+    put_config,
+    unchanged,
+)
+from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import SAFE_PASSES
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
+from aspenfs.state_machine.watch import Signal
+
+KEYRING: Final = b"s/c/keyring"
+REALM_BYTES: Final = 16
+ROW_KEYS_KEPT: Final = 4_096
+_STATE, _OPEN, _SEALED_BY_REQUEST = "state", "open", "sealed by request"  # in the ledger
+
+
+class KeyHolderClient(Protocol):
+    """The daemon's interface to the `KeyHolder` in the key process."""
+
+    @property
+    def term(self) -> int:
+        """The keyring's current term; 0 while sealed."""
+
+    @property
+    def progress(self) -> int:
+        """The number of shares submitted so far in the current unseal attempt."""
+
+    async def ask(self, method: str, *arguments: Any) -> Any:
+        """Calls a method of `KeyHolder`."""
+
+    async def end(self) -> None:
+        """Discards every key; the node has to be unsealed again."""
+
+
+class InitResult(NamedTuple):
+    """The shares and the root token of a new init.
+
+    `is_confirmed` is False if the outcome of the last commit is unknown. The shares work either way.
+    """
+
+    shares: Sequence[bytes]
+    root_token: str
+    is_confirmed: bool
+
+
+class Seal:
+    """Initializes, unseals and seals the secrets on this node; each node is unsealed separately.
+
+    It is also the `RowKeys` of all sealed storage. `inherited` is a table that the daemon's successor gets.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        keys: KeyHolderClient,
+        clock: Clock,
+        entropy: Entropy,
+        inherited: dict[str, Any] | None = None,
+    ) -> None:
+        self._store, self.keys, self._clock, self._entropy = store, keys, clock, entropy
+        self._inherited = {} if inherited is None else inherited
+        self.sets = ShareSets(store, self._inherited)
+        self.takeover: Signal | None = None  # requests wait for it, while a successor opens the secrets
+        self._keyring_at = 0
+        self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
+        self._is_initializing = False
+        self._offered_root = b""  # of the set to which the last share belonged
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this node is unsealed. False during an init: nothing may be stored before somebody has the
+        shares.
+        """
+        return self.keys.term != 0 and not self._is_initializing
+
+    @property
+    def config(self) -> SealConfig | None:
+        """The stored seal configuration; None if the secrets are not initialized."""
+        return self.sets.config if self.is_open or not init_state.is_vacant(self._store) else None
+
+    def needed(self) -> SealConfig:
+        return self.sets.needed()
+
+    def refusal(self) -> errors.Sealed:
+        """Returns the Sealed error to raise, with the advice to unseal or to initialize."""
+        return errors.Sealed() if self.config is not None else errors.Sealed(NO_SECRETS)
+
+    # --- making the secrets ---
+
+    async def init(
+        self,
+        shares: int,
+        threshold: int,
+        write_first_rows: Callable[[], Awaitable[str]],
+        *,
+        again: bool = False,
+    ) -> InitResult:
+        """Generates and stores the keys. Returns the only copy of the shares, and the root token.
+
+        `write_first_rows` writes the initial rows and returns the root token. With `again`, existing secrets
+        are replaced if they are unchanged since their init. After an error, this node is sealed and init can
+        be repeated.
+        """
+        store = self._store
+        if self._is_initializing or (self.config is not None and not again):
+            raise init_state.already_initialized()
+        is_vacant = init_state.is_vacant(store)
+        conditions = init_state.still_vacant(store) if is_vacant else init_state.still_unused(store)
+        check_shares(shares, threshold)
+        realm, is_made = self._entropy.random_bytes(REALM_BYTES), False
+        self._is_initializing = True
+        try:
+            if self.keys.term:
+                await self.seal()
+            parts, root, keyring = await self.keys.ask("found", shares, threshold)
+            await self._found(conditions, realm, ShareSet(shares, threshold, root), keyring, init_state.BEGUN)
+            token = await write_first_rows()
+            try:
+                await self._finish_init()
+                is_confirmed = True
+            except (errors.ClusterError, errors.NoSpace):  # the next request repeats this step
+                is_confirmed = False
+            is_made = True
+            return InitResult(list(parts), token, is_confirmed)
+        except errors.Sealed:
+            if (config := self.sets.config) is not None and config.realm != realm:
+                raise init_state.already_initialized() from None  # by another node, meanwhile
+            raise
+        finally:
+            self._is_initializing = False
+            if not is_made:
+                await self.seal()
+
+    async def init_by_file(self, path: str) -> Mapping[str, Any]:
+        """Initializes the secrets with the unseal key in a SOPS file. Returns the other parts of the file."""
+        conditions, realm = init_state.still_vacant(self._store), self._entropy.random_bytes(REALM_BYTES)
+        is_made, self._is_initializing = False, True
+        try:
+            (_, root, keyring), others = await self.keys.ask("found_by_file", path)
+            await self._found(conditions, realm, ShareSet(1, 1, root), keyring, init_state.DONE)
+            is_made = True
+        finally:
+            self._is_initializing = False
+            if not is_made:
+                await self.seal()
+        found: Mapping[str, Any] = others
+        return found
+
+    async def _found(
+        self, conditions: Sequence[Compare], realm: bytes, first: ShareSet, keyring: bytes, state: bytes
+    ) -> None:
+        config = SealConfig(realm, first.shares, first.threshold, first.root, self._clock.time_ns(), {})
+        rows = put_config(config), put(KEYRING, keyring), put(init_state.INIT, state)
+        result = await self._store.txn(conditions, [delete_range(ENTRIES, ENTRIES_END), delete(SPARE), *rows])
+        if not result.succeeded:
+            raise init_state.already_initialized()
+        await self._store.committed(result.revision)
+        await self._load_keyring()
+
+    async def _finish_init(self) -> None:
+        """Marks the init as done if it is not yet. Raises Sealed if another init has replaced these
+        secrets.
+        """
+        store = self._store
+        await self.refresh()
+        while init_state.is_begun(store):
+            conditions = unchanged(store, init_state.INIT), *self.guards
+            result = await store.txn(conditions, [put(init_state.INIT, init_state.DONE)])
+            await (store.committed(result.revision) if result.succeeded else store.barrier())
+            await self.refresh()
+
+    # --- opening and closing ---
+
+    async def prepare(self) -> None:
+        """Prepares for a request: loads the newest keyring, and ensures that no init can replace what the
+        request stores.
+
+        Raises Sealed if the node is sealed.
+        """
+        if not self.is_open:
+            raise self.refusal()
+        await self._finish_init()
+
+    async def unseal(self, share: bytes) -> None:
+        """Submits one key share. The node is unsealed when the threshold is reached."""
+        chosen, ring = self.sets.set_of(share), self._store.get(KEYRING)
+        assert ring is not None
+        if self.keys.term:
+            return
+        self._offered_root = chosen.root
+        if await self.keys.ask("offer_share", share, chosen.threshold, chosen.root, ring.value) == 0:
+            await self._load_keyring()
+            self.sets.note_shown(chosen.root)
+
+    async def unseal_by_file(self, path: str) -> None:
+        """Unseals with a local file: age identities, or a SOPS file.
+
+        Raises AccessDenied if none of the identities was registered with `add_opener`.
+        """
+        config, ring = self.needed(), self._store.get(KEYRING)
+        assert ring is not None
+        await self.keys.ask("open_by_file", path, config.root, list(config.wraps.values()), ring.value)
+        await self._load_keyring()
+
+    async def _load_keyring(self) -> None:
+        """Reloads the keyring after an unseal, since the key process may have been unsealed already with an
+        older one.
+        """
+        self._keyring_at = 0
+        await self.refresh()
+        self._inherited[_STATE] = _OPEN
+
+    async def add_opener(self, name: str, recipient: str) -> None:
+        """Stores the root key encrypted for an age recipient, whose identity can then unseal any node without
+        shares.
+        """
+        await self.refresh()
+        wrapped = await self.keys.ask("wrap_root", recipient)
+        await self.sets.change(lambda config: config._replace(wraps={**config.wraps, name: wrapped}))
+
+    async def remove_opener(self, name: str) -> None:
+        """Removes an opener. Its identity can still unseal older backups."""
+        await self.sets.change(
+            lambda config: config._replace(
+                wraps={key: config.wraps[key] for key in config.wraps if key != name}
+            )
+        )
+
+    async def seal(self, *, by_request: bool = False) -> None:
+        """Discards the keys. After a seal `by_request`, no successor of this daemon unseals by itself."""
+        self._inherited[_STATE] = _SEALED_BY_REQUEST if by_request else None
+        self._row_keys.clear()
+        self._keyring_at = 0
+        await self.keys.end()
+
+    # --- takeover ---
+
+    @property
+    def was_open(self) -> bool:
+        """Whether a daemon of this mount has unsealed, and none has sealed since."""
+        return self._inherited.get(_STATE) == _OPEN
+
+    @property
+    def is_sealed_by_request(self) -> bool:
+        return self._inherited.get(_STATE) == _SEALED_BY_REQUEST
+
+    def forget_open(self) -> None:
+        """Makes `was_open` false, after a takeover that could not unseal."""
+        self._inherited[_STATE] = None
+
+    def begin_takeover(self, ended: Signal) -> None:
+        """Makes requests wait until `end_takeover`."""
+        self.takeover = ended
+
+    def end_takeover(self) -> None:
+        if self.takeover is not None:
+            self.takeover.set()
+        self.takeover = None
+
+    async def unseal_by_handover(self, predecessor: object) -> None:
+        """Unseals with the root key that the previous daemon's key process has left in `predecessor`.
+
+        Raises AccessDenied if an init has replaced the secrets since.
+        """
+        ring = self._store.get(KEYRING)
+        if ring is None:
+            raise self.refusal()
+        await self.keys.ask("take_over", predecessor, ring.value)
+        await self._load_keyring()
+
+    # --- `RowKeys` ---
+
+    @property
+    def term(self) -> int:
+        return self.keys.term
+
+    @property
+    def guards(self) -> Sequence[Compare]:
+        return (compare_mod_revision(KEYRING, EQUAL, self._keyring_at),)
+
+    async def refresh(self) -> bool:
+        if not self.keys.term:
+            raise self.refusal()
+        ring = self._store.get(KEYRING)
+        if ring is None or ring.mod_revision == self._keyring_at:
+            return False
+        try:
+            await self.keys.ask("load", ring.value)
+        except errors.AccessDenied:  # an init has replaced the secrets whose root key this node has
+            await self.seal()
+            raise self.refusal() from None
+        self._keyring_at = ring.mod_revision
+        self._row_keys.clear()  # they would hide that a term is gone
+        return True
+
+    async def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
+        """Returns the row key for each (term, salt), from a cache if possible.
+
+        Caching is safe: each key decrypts only one row, whose plaintext has been in this process anyway.
+        """
+        if not self.keys.term:
+            self._row_keys.clear()
+            raise errors.Sealed
+        kept = self._row_keys
+        found = {each: key for each in wanted if (key := kept.get(each))}  # others may drop them meanwhile
+        missing = [each for each in wanted if each not in found]
+        if missing:
+            for each, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
+                found[each] = kept.keep(each, key)
+        return [found[each] for each in wanted]
+
+    # --- changing keys ---
+
+    async def prove(self, purpose: str, share: bytes) -> tuple[int, bytes]:
+        """Submits a share to `KeyHolder.prove`. Returns the number of shares so far (0 when complete) and
+        their set's `root`.
+        """
+        chosen = self.sets.set_of(share)
+        waiting: int = await self.keys.ask("prove", purpose, share, chosen.threshold, chosen.root)
+        if not waiting:
+            await self.sets.settle(chosen.root, is_shown=True)
+        return waiting, chosen.root
+
+    @property
+    def is_resealing(self) -> bool:
+        """Whether rows may still be sealed with an older term, so that a resealing pass is due or running."""
+        ring = self._store.get(KEYRING)
+        return ring is not None and has_former_terms(ring.value)
+
+    async def terms(self) -> Sequence[int]:
+        """Returns the keyring's terms in ascending order. New rows use the last one."""
+        await self.refresh()
+        terms: Sequence[int] = await self.keys.ask("terms")
+        return terms
+
+    async def rotate(self) -> int:
+        """Adds a term to the keyring for all new rows, and returns it.
+
+        Raises Conflict if another node changes the keyring, or if a rotation during resealing is unsafe for
+        an old member.
+        """
+        if self.is_resealing and not self._store.alone and self._store.level < SAFE_PASSES:
+            raise errors.Conflict(
+                "the rows are being sealed anew, and a member with release 0.2.0 or older could lose them by "
+                "a second rotation: wait until `aspen status` shows no pass, or upgrade all members"
+            )
+        return await self._change_keyring("rotated")
+
+    async def drop_term(self, term: int) -> int:
+        return await self._change_keyring("without", term)
+
+    async def _change_keyring(self, method: str, *arguments: Any) -> int:
+        await self.refresh()
+        (same,) = self.guards  # before the await, in which another request may load a newer keyring
+        changed = await self.keys.ask(method, *arguments)
+        result = await self._store.txn([same], [put(KEYRING, changed)])
+        if not result.succeeded:
+            raise errors.Conflict("another node changes the keyring: try again")
+        await self._store.committed(result.revision)
+        await self.refresh()
+        return self.keys.term
+
+    async def share_anew(self, shares: int, threshold: int) -> tuple[Sequence[bytes], ShareSet]:
+        """Generates new shares and returns them with their set. They unseal nothing before
+        `ShareSets.replace`.
+        """
+        parts, root, _ = await self.keys.ask("share_anew", shares, threshold)
+        return list(parts), ShareSet(shares, threshold, root, [digest(part) for part in parts])
+
+    def status(self) -> Mapping[str, Any]:
+        """Returns the fields of Vault's sys/seal-status."""
+        config, spare = self.config, self.sets.next
+        shown = spare if spare is not None and spare.root == self._offered_root else config
+        return {
+            "type": "shamir",
+            "initialized": config is not None,
+            "sealed": not self.is_open,
+            "t": shown.threshold if shown else 0,
+            "n": shown.shares if shown else 0,
+            "progress": self.keys.progress,
+            "nonce": "",
+            "migration": False,
+            "recovery_seal": False,
+            "storage_type": "aspenfs",
+        }

@@ -1,0 +1,243 @@
+"""The rows of an engine: names in clear, values encrypted before they are proposed.
+
+`SealedStorage` keeps them in the replicated store, below `s/e/` and the storage id of the engine's mount. The
+log, the state, state transfers and other nodes see only ciphertext, and applying the log needs no key. A
+value is bound to its location: copied to another name, mount or cluster, it cannot be decrypted.
+
+    value = 01 | term u32 | salt 24 B | AES-256-GCM(row key, nonce 0, plaintext, associated data)
+
+The nonce can be constant because each row key encrypts one plaintext only (`seal/keyring.py`).
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from aspenfs import errors, limits
+from aspenfs.access.core.listing import names_below
+from aspenfs.access.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
+from aspenfs.seams import Entropy
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    Record,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+)
+
+ENTRIES: Final = b"s/e/"
+ENTRIES_END: Final = prefix_end(ENTRIES)
+MOUNT_BYTES: Final = 8
+PATH_BYTES_MAX: Final = limits.KEY_BYTES_MAX
+HEADER_BYTES: Final = 1 + 4 + SALT_BYTES
+OVERHEAD_BYTES: Final = HEADER_BYTES + 16
+VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX - OVERHEAD_BYTES
+_FORMAT: Final = 1
+_NONCE: Final = bytes(12)
+_PAGE: Final = 256  # names read at a time
+
+
+class StorageEntry(NamedTuple):
+    """A decrypted row. `revision` is that of its last change, to pass to `EngineStorage.commit`."""
+
+    value: bytes
+    revision: int
+
+
+class StorageStat(NamedTuple):
+    """The revision of a row and the size of its plaintext in bytes, known without decrypting it."""
+
+    revision: int
+    size: int
+
+
+class EngineStorage(Protocol):
+    """The rows of one mounted engine. Paths are text with '/' between the segments and none at either end.
+
+    Each method raises Sealed while this node is sealed.
+    """
+
+    async def get(self, path: str) -> StorageEntry | None: ...
+
+    async def get_many(self, paths: Sequence[str]) -> list[StorageEntry | None]:
+        """Reads several rows with one request to the key process, which is faster than repeated `get`."""
+
+    def stat(self, path: str) -> StorageStat | None:
+        """Returns a row's revision and size without decrypting or waiting; None if it is absent. Useful to
+        validate caches.
+        """
+
+    def names(self, prefix: str = "", *, after: str = "", limit: int = 0) -> list[str]:
+        """Returns the sorted names directly below `prefix`, which is '' or ends with '/'. Directories end
+        with '/'.
+
+        The list starts after `after`; a `limit` of 0 means all. The cost depends only on the number of names
+        returned.
+        """
+
+    def walk(self, prefix: str = "", *, after: str = "") -> Iterator[str]:
+        """Yields all paths that begin with `prefix` in order, starting after `after`."""
+
+    async def commit(
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+    ) -> int:
+        """Writes all `changes` atomically (None deletes), and returns the revision once a majority has them
+        on disk.
+
+        Raises Conflict unless each path in `expected` still has that revision (0 means absent); the caller
+        should then read again and retry. Raises TooLarge for an oversized value.
+        """
+
+
+class SealedStorage:
+    """The `EngineStorage` that encrypts values into the replicated store.
+
+    `mount` is the storage id (8 bytes, never reused). `realm` identifies these secrets (16 random bytes,
+    chosen at init and kept by a restored backup).
+    """
+
+    def __init__(self, store: Store, keys: RowKeys, entropy: Entropy, realm: bytes, mount: bytes) -> None:
+        self._store, self._keys, self._entropy = store, keys, entropy
+        self._prefix = ENTRIES + mount
+        self._bound = b"aspenfs secrets row 1\0" + realm + mount
+
+    def _key(self, path: str) -> bytes:
+        encoded = path.encode()
+        if len(encoded) > PATH_BYTES_MAX:
+            raise errors.NameTooLong(f"a path of {len(encoded)} bytes; {PATH_BYTES_MAX} are possible")
+        return self._prefix + encoded
+
+    def _check_open(self) -> None:
+        if not self._keys.term:
+            raise errors.Sealed
+
+    async def get(self, path: str) -> StorageEntry | None:
+        return (await self.get_many([path]))[0]
+
+    async def get_many(self, paths: Sequence[str]) -> list[StorageEntry | None]:
+        self._check_open()
+        while True:
+            guards, records = self._keys.guards, [self._store.get(self._key(path)) for path in paths]
+            wanted = [derivation_of(record.value) for record in records if record is not None]
+            try:
+                keys = iter(await self._keys.derive(wanted))
+                break
+            except errors.Corrupt:  # a term is missing: it may be new, or dropped since the rows were read
+                if not await self._has_new_keyring(guards):
+                    raise
+        return [
+            StorageEntry(self._open(path, record, next(keys)), record.mod_revision)
+            if record is not None
+            else None
+            for path, record in zip(paths, records, strict=True)
+        ]
+
+    def stat(self, path: str) -> StorageStat | None:
+        self._check_open()
+        record = self._store.get(self._key(path))
+        return (
+            StorageStat(record.mod_revision, len(record.value) - OVERHEAD_BYTES)
+            if record is not None
+            else None
+        )
+
+    def opens(self, path: str, record: Record, key: bytes) -> bool:
+        """Whether the row key `key` decrypts `record`, the row at `path`."""
+        try:
+            self._open(path, record, key)
+        except errors.Corrupt:
+            return False
+        return True
+
+    def _open(self, path: str, record: Record, key: bytes) -> bytes:
+        try:
+            return AESGCM(key).decrypt(
+                _NONCE, record.value[HEADER_BYTES:], self._associated(path, record.value)
+            )
+        except InvalidTag:
+            raise _damaged(self._key(path), "it does not open") from None
+
+    def _associated(self, path: str, header: bytes) -> bytes:
+        return self._bound + header[:HEADER_BYTES] + path.encode()
+
+    def names(self, prefix: str = "", *, after: str = "", limit: int = 0) -> list[str]:
+        self._check_open()
+        assert not prefix or prefix.endswith("/")
+        return names_below(self._store, self._key(prefix), after, limit)
+
+    def walk(self, prefix: str = "", *, after: str = "") -> Iterator[str]:
+        self._check_open()
+        begin = self._key(prefix)
+        start, end = max(begin, self._key(after) + b"\0") if after else begin, prefix_end(begin)
+        while page := self._store.range(start, end, limit=_PAGE, keys_only=True):
+            for key, _ in page:
+                yield key[len(self._prefix) :].decode()
+            start = page[-1][0] + b"\0"
+
+    async def commit(
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+    ) -> int:
+        self._check_open()
+        for path, value in changes.items():
+            if value is not None and len(value) > VALUE_BYTES_MAX:
+                raise errors.TooLarge(f"{path}: {len(value)} bytes; {VALUE_BYTES_MAX} are possible")
+        compares = [compare_mod_revision(self._key(path), EQUAL, at) for path, at in (expected or {}).items()]
+        while True:
+            guards = self._keys.guards  # of the keyring whose term seals: no await before that is read
+            try:
+                operations = await self._sealed(changes)
+            except errors.Corrupt:  # a keyring without that term may have been loaded meanwhile
+                if await self._has_new_keyring(guards):
+                    continue
+                raise
+            result = await self._store.txn([*compares, *guards], operations)
+            if result.succeeded:
+                await self._store.committed(result.revision)  # which returns a later one if there is one
+                return result.revision
+            if not await self._has_new_keyring(guards):
+                raise errors.Conflict("somebody else has changed it")
+
+    async def _has_new_keyring(self, guards: Sequence[Compare]) -> bool:
+        """Refreshes the keyring. Returns whether it has changed since `guards` were read, by this call or
+        another request.
+        """
+        return await self._keys.refresh() or self._keys.guards != guards
+
+    async def _sealed(self, changes: Mapping[str, bytes | None]) -> list[Operation]:
+        term = self._keys.term
+        written = {path: value for path, value in changes.items() if value is not None}
+        salts = [self._entropy.random_bytes(SALT_BYTES) for _ in written]
+        keys = await self._keys.derive([(term, salt) for salt in salts])
+        operations = [delete(self._key(path)) for path, value in changes.items() if value is None]
+        for (path, value), salt, key in zip(written.items(), salts, keys, strict=True):
+            header = bytes([_FORMAT]) + term.to_bytes(4, "big") + salt
+            sealed = AESGCM(key).encrypt(_NONCE, value, self._associated(path, header))
+            operations.append(put(self._key(path), header + sealed))
+        return operations
+
+
+def split_row_key(key: bytes) -> tuple[bytes, str]:
+    """Splits the store key of a sealed row into its mount's storage id and its path."""
+    rest = key[len(ENTRIES) :]
+    return rest[:MOUNT_BYTES], rest[MOUNT_BYTES:].decode()
+
+
+def term_of(value: bytes) -> int:
+    """Returns the keyring term with which a stored value is encrypted."""
+    return derivation_of(value)[0]
+
+
+def derivation_of(value: bytes) -> Derivation:
+    if len(value) < OVERHEAD_BYTES or value[0] != _FORMAT:
+        raise _damaged(b"s/", "not a format that this release knows")
+    return int.from_bytes(value[1:5], "big"), value[5:HEADER_BYTES]
+
+
+def _damaged(key: bytes, cause: str) -> errors.Corrupt:
+    return errors.Corrupt("secrets", 0, cause, "run `aspen check`", key=key)

@@ -1,0 +1,222 @@
+"""The handlers of sys/mounts, sys/auth, sys/remount and sys/internal/ui/mounts.
+
+They parse the requests and format mounts as Vault does. The stored table is in
+`access/core/mounts.py`, and the cleanup after an unmount is in `access/core/unsealed.py`.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.engine_types import Options
+from aspenfs.access.core.logins import lockout
+from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import (
+    DONE,
+    JSON,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.unsealed import UnsealedCore
+from aspenfs.state_machine.levels import FIRST, LOGINS
+from aspenfs.state_machine.store import Store
+
+AUTH: Final = "auth/"
+_TTLS: Final = ("default_lease_ttl", "max_lease_ttl")
+
+
+async def list_mounts(opened: UnsealedCore, prefix: str) -> dict[str, JSON]:
+    """Lists the auth methods if `prefix` is `AUTH`, or the secrets engines if it is empty."""
+    return {
+        f"{path.removeprefix(prefix)}/": _show(mount)
+        for path, mount in (await opened.mounts.table()).items()
+        if path.startswith(AUTH) == bool(prefix) and not path.startswith("sys/")
+    }
+
+
+async def handle_mount(
+    store: Store, opened: UnsealedCore, request: SecretsRequest, prefix: str, name: str
+) -> SecretsResponse:
+    """Reads, adds or removes a mount: sys/auth/NAME if `prefix` is `AUTH`, or sys/mounts/NAME if it
+    is empty.
+    """
+    path = prefix + name
+    if request.operation is SecretsOperation.READ:
+        return SecretsResponse(data=_show(await _existing(opened, path)))
+    if path.startswith(AUTH) and not prefix:  # that would bypass the policies and the sudo of sys/auth
+        raise errors.InvalidArgument(f"{path}/ is the place of an auth method: use sys/{path}")
+    if request.operation is not SecretsOperation.DELETE:
+        await opened.mount(await _new_mount(store, opened, path, request.data))
+    elif name.endswith("/tune") and path not in await opened.mounts.table():
+        raise errors.NotSupported("unsupported operation: this path has read, update")
+    elif (removed := await opened.mounts.remove(path)) is not None:
+        await opened.drop(removed)
+    return DONE
+
+
+async def handle_tune(
+    store: Store, opened: UnsealedCore, request: SecretsRequest, path: str
+) -> SecretsResponse:
+    mount, data = await _existing(opened, path), request.data
+    if request.operation is SecretsOperation.READ:
+        shown = _show(mount)
+        options = {"options": shown["options"]} if shown["options"] else {}
+        locks = shown["config"].pop(lockout.SETTING, {})
+        return SecretsResponse(data={**shown["config"], **locks, "description": mount.description, **options})
+    if mount.type == "identity":  # for personal tokens; older releases cannot read a table that has it
+        await store.require_level(LOGINS)
+    config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
+    tuned = _tuned_options(opened, mount, given) if (given := _options(data)) else None
+    description = fields.text(data, "description") if data.get("description") is not None else None
+    await opened.mounts.tune(path, config, description, tuned)
+    return DONE
+
+
+async def _existing(opened: UnsealedCore, path: str) -> EngineMount:
+    mount = (await opened.mounts.table()).get(path)
+    if mount is None:
+        raise errors.InvalidArgument(f"cannot fetch sysview for path {path}/: nothing is mounted there")
+    return mount
+
+
+def _tuned_options(opened: UnsealedCore, mount: EngineMount, given: Options) -> Options:
+    if (engine := opened.engine_types.get(mount.type)) and engine.tune:
+        return engine.tune(mount, given)
+    if given.items() - mount.options.items():
+        raise errors.InvalidArgument(f"options: a mount of type {mount.type} has none to be changed")
+    return mount.options
+
+
+async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) -> EngineMount:
+    kind, options = fields.text(data, "type"), _options(data)
+    engines = {name: one for name, one in sorted(opened.engine_types.items()) if not one.built_in}
+    settle = next((one.settle for name, one in engines.items() if kind in (name, *one.aliases)), None)
+    if settle is not None:
+        kind, options = await settle(store, kind, options)
+    possible = METHODS if path.startswith(AUTH) else engines
+    if kind not in possible:
+        raise errors.InvalidArgument(
+            f"plugin not found in the catalog: {kind[:40]}; possible at this path: {', '.join(possible)}"
+        )
+    if options and settle is None:
+        raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
+    given = _object(data, "config")
+    config = {**_config(given), **await _lockout(store, kind, {}, given)}
+    if possible[kind].level > FIRST:
+        await store.require_level(possible[kind].level)
+    return EngineMount(path, kind, "", fields.text(data, "description", ""), options, config)
+
+
+def _object(data: JSON, name: str) -> JSON:
+    given = data.get(name) or {}
+    if not isinstance(given, Mapping):
+        raise errors.InvalidArgument(f"{name}: not an object")
+    return given
+
+
+def _options(data: JSON) -> Mapping[str, str]:
+    version = fields.text(_object(data, "options"), "version", "")
+    return {"version": version} if version else {}
+
+
+def _config(data: JSON) -> JSON:
+    """Returns the mount settings that a request changes. "" keeps a setting; 0 and "system" remove
+    a limit.
+    """
+    given: dict[str, Any] = {
+        name: 0 if data[name] == "system" else fields.duration_s(data, name)
+        for name in _TTLS
+        if data.get(name) not in (None, "")
+    }
+    if token_type := fields.text(data, "token_type", ""):
+        given["token_type"] = "" if token_type == "default" else token_type
+    return given
+
+
+async def _lockout(store: Store, kind: str, former: JSON, data: JSON) -> JSON:
+    """Returns the mount setting for the lockout if a request changes it, else nothing."""
+    given = _object(data, lockout.SETTING)
+    if all(value in (None, "") for value in given.values()):
+        return {}
+    settings = lockout.changed_settings(kind, former, given)
+    await store.require_level(LOGINS)
+    return {lockout.SETTING: settings}
+
+
+async def remount(opened: UnsealedCore, data: JSON) -> SecretsResponse:
+    """Handles sys/remount. The move is complete when the response is sent.
+
+    The migration id encodes the mount and its old path, so any node can report the status without a stored
+    row.
+    """
+    source, target = (fields.text(data, name).strip("/") for name in ("from", "to"))
+    await opened.remount(source, target)
+    moved = await _existing(opened, target)
+    return SecretsResponse(data={"migration_id": f"{moved.storage}-{source.encode().hex()}"})
+
+
+async def remount_status(opened: UnsealedCore, migration_id: str) -> SecretsResponse:
+    storage, _, encoded = migration_id.partition("-")
+    mount = next((one for one in (await opened.mounts.table()).values() if one.storage == storage), None)
+    try:
+        source = bytes.fromhex(encoded).decode()
+    except ValueError:
+        source = ""
+    if mount is None or not source:
+        raise errors.NotFound
+    info = {"source_mount": f"{source}/", "target_mount": f"{mount.path}/", "status": "success"}
+    return SecretsResponse(data={"migration_id": migration_id, "migration_info": info})
+
+
+async def preflight(opened: UnsealedCore, caller: CallerIdentity, path: str) -> SecretsResponse:
+    """Describes the mount that contains `path`, or all mounts if it is empty. Clients request this before KV
+    commands.
+
+    A caller sees only mounts on which its policies allow something, or for which they allow this very
+    request.
+    """
+    acl = await opened.policies.acl(caller)
+    if not path:
+        return SecretsResponse(
+            data={
+                part: {
+                    name: shown
+                    for name, shown in (await list_mounts(opened, prefix)).items()
+                    if acl.reaches(prefix + name)
+                }
+                for part, prefix in (("secret", ""), ("auth", AUTH))
+            }
+        )
+    found = await opened.mounts.find(path)
+    sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
+    if found is not None and (sees_all or acl.reaches(found[0].path)):
+        return SecretsResponse(data={"path": f"{found[0].path}/", **_show(found[0])})
+    hidden = "" if sees_all else ", or no policy allows anything on that mount: permission denied"
+    raise errors.AccessDenied(f"nothing is mounted at {path}{hidden}")
+
+
+def _show(mount: EngineMount) -> dict[str, Any]:
+    """Formats a mount as Vault lists it, but with the TTL limits that are in effect."""
+    tuning = mount.tuning
+    locks = {f"user_{name}": value for name, value in (tuning.lockout or {}).items()}
+    return {
+        "type": mount.type,
+        "description": mount.description,
+        "accessor": mount.accessor,
+        "uuid": mount.storage,
+        "local": False,
+        "seal_wrap": False,
+        "external_entropy_access": False,
+        "options": {"version": "2", **mount.options} if mount.type == "kv" else mount.options or None,
+        "config": {
+            "default_lease_ttl": min(tuning.default_s, tuning.max_s),
+            "max_lease_ttl": tuning.max_s,
+            "force_no_cache": False,
+            **({"token_type": tuning.token_type} if mount.path.startswith(AUTH) else {}),
+            **({lockout.SETTING: locks} if locks else {}),
+        },
+    }

@@ -1,0 +1,98 @@
+"""Resolves a request's path to its engine and to the authorization that it needs.
+
+For sys/ and auth/ the table in `routes.py` decides. Only engines with `SpecialPaths` have other paths that
+need no token, or need `sudo`. An unknown path fails only in `handle`, after the policy check, so that an
+unauthorized caller does not learn whether anything is mounted there.
+"""
+
+from dataclasses import replace
+
+from aspenfs import errors
+from aspenfs.access.core import routes
+from aspenfs.access.core.engine_types import SpecialPaths
+from aspenfs.access.core.mounts import EngineMount, MountTable
+from aspenfs.access.core.policies.policy import Acl
+from aspenfs.access.core.request import (
+    JSON,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.schema import Handler, no_route
+
+
+class RequestTarget:
+    """The mount, engine and route that a request addresses.
+
+    `is_open`: no token is needed. `is_preflight`: any valid token suffices, and none of its uses is consumed.
+    """
+
+    def __init__(
+        self,
+        mounts: MountTable,
+        found: tuple[EngineMount, str] | None,
+        path: str,
+        operation: SecretsOperation,
+    ) -> None:
+        """Resolves the route. `found` is the result of `mounts.find(path)`."""
+        self.mount, self._below = found or (EngineMount("", "", ""), path)
+        self._path, self._engine = path, mounts.engine(self.mount) if found else None
+        self._has_table = self.mount.type in routes.ROUTE_PREFIXES
+        self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
+        self.is_open = self.is_login = self._needs_sudo = self.is_preflight = False
+        if self._match is not None:
+            route = self._match.route
+            self.is_open, self.is_login, self._needs_sudo = route.is_open, route.is_login, route.sudo
+            self.is_preflight = route in routes.PREFLIGHT
+        elif isinstance(self._engine, SpecialPaths):
+            self.is_open = self._engine.is_open(self._below, operation)
+            self._needs_sudo = self._engine.needs_sudo(self._below)
+
+    def check(self, acl: Acl, operation: SecretsOperation, data: JSON, wrap_ttl_s: int) -> None:
+        """Raises AccessDenied unless the policies allow the request."""
+        if self.is_preflight:
+            return
+        acl.check(operation, self._path, data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s)
+        if self._match is not None and self._match.route.path.startswith(routes.FOLDED):
+            # role/ADMIN is the role admin, so a rule for role/* must not lead past one for role/admin.
+            folded = "/".join([self.mount.path, *(part.strip() for part in self._below.lower().split("/"))])
+            if folded != self._path and not acl.has_capitals(self._path):
+                acl.check(operation, folded, data, wrap_ttl_s=wrap_ttl_s)
+
+    @property
+    def can_be_wrapped(self) -> bool:
+        """Whether the response may be wrapped. Not for rekey and generate-root: Vault's clients would lose
+        the new shares.
+        """
+        return self._match is None or self._match.route not in routes.KEY_SHARE_ROUTES
+
+    @property
+    def mount_type(self) -> str:
+        """The `mount_type` field of the response, as Vault names it."""
+        return "system" if self.mount.path.startswith("sys/") else self.mount.type
+
+    async def creates(self) -> bool:
+        """Whether a write needs the capability `create` in place of `update`."""
+        if self._has_table and (
+            self._match is None or SecretsOperation.CREATE not in self._match.route.verbs
+        ):
+            return False
+        return self._engine is not None and not await self._engine.exists(self._below)
+
+    async def handle(
+        self, operation: SecretsOperation, data: JSON, caller: CallerIdentity, handler: Handler | None = None
+    ) -> SecretsResponse:
+        """Passes a request that has passed the policy check to its engine. Raises NotFound for an unknown
+        path. `handler` takes the engine's place for a route of the table.
+        """
+        request = SecretsRequest(operation, self._below, data, caller)
+        if self._engine is None:
+            raise errors.NotFound(f"no handler for route {self._path[:200]!r}: nothing is mounted there")
+        if not self._has_table:
+            return await self._engine.handle(request)
+        if self._match is None:
+            raise no_route(self._path)
+        if self._match.route.path.endswith("-self") and data.get("token") == caller.shown:
+            request = replace(request, data={**data, "token": None})  # Vault's command sends it
+        return await self._match.answer(request, handler or self._engine.handle)

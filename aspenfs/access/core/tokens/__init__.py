@@ -1,0 +1,1 @@
+"""Tokens, and what ends with them: secret leases and wrapped responses."""

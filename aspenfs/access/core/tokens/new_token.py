@@ -1,0 +1,183 @@
+"""Vault's rules for auth/token/create: builds the requested token and checks that the caller may have it.
+
+Without `sudo`, a caller can pass on only its own policies. A token role may allow others.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.request import JSON, SecretsRequest
+from aspenfs.access.core.tokens.token_roles import TokenRole
+from aspenfs.access.core.tokens.token_rows import StoredToken, Token
+
+META_MAX: Final = 64
+TEXT_MAX: Final = 512  # characters of a name or value of `meta`
+
+
+def wanted(
+    request: SecretsRequest, role: TokenRole | None, parent: StoredToken | None, sudo: bool
+) -> tuple[Token, list[str]]:
+    """Returns the token that a create request describes, without accessor and times, and any warnings.
+
+    Raises InvalidArgument if the caller may not create it.
+    """
+    data, caller = request.data, request.caller
+    kind = _kind(data, role)
+    policies = _policies(data, role, caller.policies, sudo)
+    is_orphan = request.path == "create-orphan" or (role.orphan if role is not None else False)
+    if (role is None or not is_orphan) and fields.boolean(data, "no_parent"):
+        _need_sudo(sudo, "create orphan token")
+        is_orphan = True
+    period, longest, uses = _limits(data, role, kind, sudo)
+    cidrs: Sequence[str] = parent.token.cidrs if parent is not None else ()
+    if role is not None:
+        cidrs = role.token_bound_cidrs
+    ttl, lease = fields.duration_s(data, "ttl"), fields.duration_s(data, "lease")
+    if ttl and lease and ttl != lease:
+        raise errors.InvalidArgument("lease: is the former name of ttl, and differs from it; leave it out")
+    ttl = ttl or lease
+    if kind == "batch" and "root" in policies:
+        raise errors.InvalidArgument("batch tokens cannot be root tokens")
+    is_endless = "root" in policies and not (ttl or longest or period)
+    if is_endless and parent is not None and parent.token.expires_ns:
+        raise errors.InvalidArgument("expiring root tokens cannot create non-expiring root tokens")
+    suffix = f"/{role.path_suffix}" if role is not None and role.path_suffix else ""
+    alias, person = _entity(data, role), caller.person
+    identity = person.id if person.is_linked and not alias and not is_orphan else ""
+    # An orphan, and a token that a local user makes for somebody else, do not depend on their creator.
+    is_independent = is_orphan or (alias and parent is None)
+    inherited = parent.token.creator if parent is not None else ""
+    token = Token(
+        accessor="",
+        kind=kind,
+        created_ns=0,
+        policies=policies,
+        path=f"auth/token/{request.path}{suffix}",
+        display_name=_display_name(fields.text(data, "display_name", "")),
+        entity=alias or ("" if is_orphan else caller.entity),
+        identity=identity,
+        creator="" if is_independent else inherited or ("" if identity else person.id),
+        meta=_meta(data),
+        role=role.name if role is not None else "",
+        parent=parent.id if parent is not None and not is_orphan else "",
+        ttl_s=ttl,
+        explicit_max_ttl_s=longest,
+        period_s=period,
+        renewable=fields.boolean(data, "renewable", True) and (role is None or role.renewable),
+        uses=uses,
+        cidrs=tuple(cidrs),
+    )
+    is_overruled = fields.text(data, "type", "") not in ("", kind)
+    return token, [f"type was ignored, because the role makes {kind} tokens only"] if is_overruled else []
+
+
+def _kind(data: JSON, role: TokenRole | None) -> str:
+    rule = role.token_type if role is not None else "default-service"
+    wanted = fields.text(data, "type", "") or rule.removeprefix("default-")
+    if wanted not in ("service", "batch"):
+        raise errors.InvalidArgument(f"type: {wanted[:40]!r} is not service or batch")
+    return wanted if rule.startswith("default-") else rule
+
+
+def _limits(data: JSON, role: TokenRole | None, kind: str, sudo: bool) -> tuple[int, int, int]:
+    """Returns the new token's period, explicit maximum TTL and number of uses; 0 means no limit.
+
+    A batch token's uses are not counted and it is never renewed, so a role's period and maximum TTL bound its
+    whole life.
+    """
+    period = fields.duration_s(data, "period")
+    longest = fields.duration_s(data, "explicit_max_ttl")
+    uses = fields.integer(data, "num_uses")
+    if uses < 0:
+        raise errors.InvalidArgument("number of uses cannot be negative")
+    if kind == "batch":
+        given = {"period": period, "explicit_max_ttl": longest, "num_uses": uses}
+        for name in (name for name, value in given.items() if value):
+            raise errors.InvalidArgument(f'batch tokens cannot have "{name}" set')
+        if role is not None and role.token_num_uses:
+            raise errors.InvalidArgument("batch tokens cannot be made by a role with token_num_uses")
+    if period:
+        _need_sudo(sudo, "create periodic token")
+    if role is None:
+        return period, longest, uses
+    return (
+        _least(period, role.token_period),
+        _least(longest, role.token_explicit_max_ttl),
+        _least(uses, role.token_num_uses),
+    )
+
+
+def _policies(data: JSON, role: TokenRole | None, own: Sequence[str], sudo: bool) -> Sequence[str]:
+    """Returns the policies of the new token. Raises InvalidArgument if its creator may not grant them."""
+    wanted = fields.texts(data, "policies")
+    no_default = fields.boolean(data, "no_default_policy")
+    is_plain = no_default or (role is not None and role.token_no_default_policy)
+    if role is not None and role.restricts_policies:
+        final = role.policies(wanted, own, no_default)
+    elif not wanted:
+        final = names.policies(own, default=False)
+    else:
+        if not sudo and not set(names.policies(wanted, default=False)) <= set(own):
+            raise errors.InvalidArgument("child policies must be subset of parent")
+        final = names.policies(wanted, default=not no_default and (sudo or "default" in own))
+    if is_plain:
+        final = [policy for policy in final if policy != "default"]
+    if names.INTERNAL_POLICY in final:
+        raise errors.InvalidArgument(f'cannot assign policy "{names.INTERNAL_POLICY}"')
+    if "root" in final and "root" not in own:
+        raise errors.InvalidArgument("root tokens may not be created without parent token being root")
+    return final
+
+
+def _need_sudo(sudo: bool, purpose: str) -> None:
+    if not sudo:
+        raise errors.InvalidArgument(f"root or sudo privileges required to {purpose}")
+
+
+def check_own_id(secret: str, token: Token, sudo: bool) -> None:
+    _need_sudo(sudo, "specify token id")
+    if token.kind == "batch":
+        raise errors.InvalidArgument('batch tokens cannot have "id" set')
+    if "." in secret or len(secret) > TEXT_MAX or not secret.isprintable():
+        raise errors.InvalidArgument("custom token ID cannot have a '.' in the value")
+
+
+def _least(one: int, other: int) -> int:
+    """Returns the stricter of two limits, where 0 means no limit."""
+    return min(one, other) if one and other else one or other
+
+
+def _display_name(wanted: str) -> str:
+    return (
+        re.sub(r"[^a-zA-Z0-9-]", "-", f"token-{wanted[:TEXT_MAX]}").removesuffix("-") if wanted else "token"
+    )
+
+
+def _entity(data: JSON, role: TokenRole | None) -> str:
+    alias = fields.text(data, "entity_alias", "")
+    if not alias:
+        return ""
+    if role is None:
+        raise errors.InvalidArgument("'entity_alias' is only allowed in combination with token role")
+    if not names.match(alias.lower(), (), [pattern.lower() for pattern in role.allowed_entity_aliases]):
+        raise errors.InvalidArgument("invalid 'entity_alias' value")
+    return names.checked(alias, "entity_alias")
+
+
+def _meta(data: JSON) -> dict[str, str] | None:
+    meta = data.get("meta")
+    if meta is None:
+        return None
+    if not isinstance(meta, dict) or any(not isinstance(value, str | int | float) for value in meta.values()):
+        raise errors.InvalidArgument('meta: needs names with texts, such as {"user": "ann"}')
+    if len(meta) > META_MAX or any(
+        max(len(name), len(str(value))) > TEXT_MAX for name, value in meta.items()
+    ):
+        raise errors.InvalidArgument(
+            f"meta: {META_MAX} names, and {TEXT_MAX} characters of each, are possible"
+        )
+    return {name: str(value) for name, value in meta.items()}

@@ -1,0 +1,90 @@
+"""The tokens that people make for themselves: ordinary tokens of their entity, narrowed by a scope.
+
+They outlive the login that made them, so they get none of its policies. What they may do is decided at each
+use (`PolicyStore.acl`). The tuning of identity/ limits their life, and the caller checks who may make them.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.mounts import Tuning
+from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.tokens.token_rows import StoredToken, Token
+from aspenfs.access.core.tokens.tokens import CreatedToken, Tokens, Tuned
+from aspenfs.state_machine.retry import Retry
+
+PATH: Final = "identity/personal-tokens"
+TOKENS_MAX: Final = 50  # of one entity
+_ALWAYS: Final = {"auth/token/lookup-self": ["read", "update"], "auth/token/revoke-self": ["update"]}
+
+
+class PersonalTokens:
+    """Makes, lists and revokes them. `entities` are the id of an entity and those that it has absorbed."""
+
+    def __init__(self, tokens: Tokens, tuned: Tuned) -> None:
+        self._tokens, self._rows, self._tuned = tokens, tokens.rows, tuned
+
+    async def limits(self) -> Tuning:
+        return await self._tuned(PATH) or Tuning()
+
+    async def of(self, entities: Sequence[str]) -> list[StoredToken]:
+        """Returns the valid tokens, the oldest first."""
+        found = [await self._rows.valid(id_) for id_ in self._rows.personal(entities)]
+        return sorted(filter(None, found), key=lambda one: one.token.created_ns)
+
+    async def create(
+        self,
+        maker: CallerIdentity,
+        entities: Sequence[str],
+        scope: Mapping[str, Sequence[str]],
+        meta: Mapping[str, str],
+        ttl_s: int,
+    ) -> CreatedToken:
+        """Makes a token for the maker's entity. `scope` has capabilities by path, as a policy does. `meta`
+        has its `name`.
+
+        Raises NotPermitted if the maker's token may make no others, AlreadyExists for a name in use, and
+        InvalidArgument beyond a limit.
+        """
+        own = await self._tokens.own(maker) if maker.shown else None
+        if "root" in maker.policies or (own and (own.scope or own.uses or own.kind == "batch")):
+            raise errors.NotPermitted("a root, batch, personal or limited-use token cannot make one: log in")
+        if ttl_s > (max_s := (await self.limits()).max_s):
+            raise errors.InvalidArgument(f"ttl: the administrator allows {fields.show_duration(max_s)}")
+        wanted = Token(
+            accessor="",
+            created_ns=0,
+            path=PATH,
+            policies=["default"] if "default" in maker.policies else [],
+            display_name=f"token-{maker.person.name}",
+            entity=maker.entity,
+            identity=maker.person.id,
+            creator=own.creator if own else "",
+            cidrs=own.cidrs if own else (),
+            meta=dict(meta),
+            ttl_s=ttl_s,
+            scope={**scope, **_ALWAYS},
+            maker_policies=maker.policies,
+        )
+        retry = Retry("too many tokens are made at once: try again")
+        while retry.attempt():
+            guard, ids = self._rows.personal_guard(), self._rows.personal(entities)
+            held = await self.of(entities)
+            await self._rows.revoke(*set(ids) - {one.id for one in held})  # expired, and not yet tidied
+            if any((one.token.meta or {}).get("name") == meta["name"] for one in held):
+                raise errors.AlreadyExists(f"you have a token named {meta['name']!r} already")
+            if len(held) >= TOKENS_MAX:
+                raise errors.InvalidArgument(f"an account can have {TOKENS_MAX} tokens: revoke one first")
+            with suppress(errors.Conflict):
+                return await self._tokens.create(wanted, guards=guard)
+
+    async def revoke(self, entities: Sequence[str], name: str) -> None:
+        """Revokes the token with this name or accessor. Raises NotFound if the entities have none."""
+        held = await self.of(entities)
+        ids = [one.id for one in held if name in (one.token.accessor, (one.token.meta or {}).get("name"))]
+        if not ids:
+            raise errors.NotFound(f"this account has no token {name[:100]!r}")
+        await self._rows.revoke(*ids)

@@ -1,0 +1,545 @@
+"""auth/token: creates, authenticates, renews and revokes tokens. Paths and messages are Vault's.
+
+The rules for new tokens are in `new_token.py`, and the storage is in `token_rows.py`.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.audit.records import AuditScope
+from aspenfs.access.core.logins import addresses, names
+from aspenfs.access.core.mounts import Tuning, capped_warning
+from aspenfs.access.core.request import (
+    DONE,
+    JSON,
+    NOBODY,
+    CallerIdentity,
+    Person,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.tokens import new_token
+from aspenfs.access.core.tokens.batch_tokens import is_batch
+from aspenfs.access.core.tokens.leases import LeaseHolder
+from aspenfs.access.core.tokens.token_roles import TokenRole, TokenRoles
+from aspenfs.access.core.tokens.token_rows import SECOND_NS, SPENT, Ended, StoredToken, Token, TokenRows
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.retry import Retry
+
+MOUNT: Final = "auth/token"
+DISABLED: Final = "this identity is disabled or deleted: ask an administrator"
+_WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+_PATHS: Final = (
+    "create", "create-orphan", "lookup", "lookup-self", "lookup-accessor", "renew", "renew-self",
+    "renew-accessor", "revoke", "revoke-self", "revoke-accessor", "revoke-orphan", "tidy",
+)  # fmt: skip
+Sudo = Callable[[CallerIdentity, str], Awaitable[bool]]
+Tuned = Callable[[str], Awaitable[Tuning | None]]
+PersonOf = Callable[[Token], Awaitable[Person]]
+LoginTerms = Callable[[Token, CallerIdentity], Awaitable[JSON]]
+
+
+class CreatedToken(NamedTuple):
+    """A newly created token: Vault's `auth` object, the stored token, and warnings about capped TTLs."""
+
+    auth: JSON
+    token: Token
+    warnings: Sequence[str]
+
+
+async def untuned(path: str) -> Tuning:
+    """Returns the default limits for any path: the `Tuned` callback when there is no mount table."""
+    return Tuning()
+
+
+async def same_terms(token: Token, caller: CallerIdentity) -> JSON:
+    """Returns the token's own limits: the `LoginTerms` callback when there are no auth methods."""
+    return {"ttl": token.ttl_s, "max_ttl": token.max_ttl_s, "period": token.period_s}
+
+
+async def nobody(token: Token) -> Person:
+    """Returns no entity: the `PersonOf` callback when there are no identities."""
+    return NOBODY
+
+
+def check_enabled(person: Person) -> None:
+    if person.is_disabled:
+        raise errors.AccessDenied(f"permission denied: {DISABLED}")
+
+
+async def nothing_ends(accessors: Sequence[str]) -> None:
+    """Does nothing: the `Ended` callback when no secret leases depend on tokens."""
+
+
+async def only_root(caller: CallerIdentity, path: str) -> bool:
+    return "root" in caller.policies
+
+
+class Tokens:
+    """The engine of auth/token.
+
+    `ended` is called with the accessors of deleted tokens, to revoke their secret leases. `sudo` returns
+    whether a caller has that capability on a path of this mount; it may then grant policies that it lacks.
+    `tuned` returns the limits of the mount that contains a path, or None. `login_terms` returns what the role
+    of a login's token grants now, with the keys that `login` reads; it raises InvalidArgument if the role is
+    gone. `person_of` returns the entity behind a token.
+    """
+
+    def __init__(
+        self,
+        storage: EngineStorage,
+        clock: Clock,
+        entropy: Entropy,
+        *,
+        ended: Ended = nothing_ends,
+        sudo: Sudo = only_root,
+        tuned: Tuned = untuned,
+        login_terms: LoginTerms = same_terms,
+        person_of: PersonOf = nobody,
+    ) -> None:
+        self.person_of = person_of
+        self._clock, self._sudo, self._tuned, self._login_terms = clock, sudo, tuned, login_terms
+        self._rows = TokenRows(storage, clock, entropy, ended, self._is_mounted)
+        self._roles = TokenRoles(storage)
+
+    @property
+    def rows(self) -> TokenRows:
+        return self._rows
+
+    async def authenticate(
+        self, token: str, remote: str = "", *, is_use: bool = True, entry: AuditScope | None = None
+    ) -> CallerIdentity:
+        """Returns the identity of a caller who presents `token` from the address `remote`. Consumes a use if
+        `is_use`.
+
+        Raises AccessDenied if the token is unknown, no longer valid, a wrapping token, or bound to other
+        addresses, or if its identity is disabled; `entry` then records whose it is.
+        """
+        shown = clean(token)
+        found = await self._rows.find(shown) if shown else None
+        if found is None:
+            raise errors.AccessDenied("permission denied: the token is unknown, expired or revoked")
+        if names.INTERNAL_POLICY in found.token.policies:
+            raise errors.AccessDenied("permission denied: this token wraps an answer; unwrap it")
+        if not addresses.allow(found.token.cidrs, remote):
+            raise errors.AccessDenied("permission denied: the token is not for use from this address")
+        identity = await self._identity(found.token, shown, remote)
+        if entry is not None:
+            entry.identified(identity)
+        check_enabled(identity.person)
+        if is_use:
+            await self._rows.use(found)
+        return identity
+
+    async def _identity(self, token: Token, shown: str = "", remote: str = "") -> CallerIdentity:
+        person = await self.person_of(token)
+        return CallerIdentity(
+            name=f"token {token.accessor}" if token.accessor else f"batch token {token.display_name}",
+            policies=tuple(token.policies),
+            entity=person.name_for(token.entity),
+            display_name=token.display_name,
+            token=token.accessor,
+            metadata=token.meta or {},
+            shown=shown,
+            remote=remote,
+            person=person,
+            scope=token.scope,
+            maker_policies=token.maker_policies,
+        )
+
+    async def identity_in(self, data: JSON, name: str) -> CallerIdentity:
+        """Returns the identity of the token that the field `name`, "token" or "accessor", denotes. It has no
+        policies if it is disabled. Raises InvalidArgument if there is no such token.
+        """
+        found = await self._by_accessor(data) if name == "accessor" else (await self._named(data))[0]
+        if found is None:
+            raise errors.InvalidArgument("invalid token: it is unknown, expired or revoked")
+        identity = await self._identity(found.token)
+        return CallerIdentity(name=identity.name) if identity.person.is_disabled else identity
+
+    async def wrapper(self, shown: str, *, take: bool) -> Token | None:
+        """Looks up an unused wrapping token; returns None if `shown` is not one.
+
+        With `take`, the token is consumed; of several concurrent callers, only one gets it. Raises
+        AccessDenied if the identity that it was made for is disabled.
+        """
+        found = await self._rows.find(clean(shown))
+        if found is None or names.INTERNAL_POLICY not in found.token.policies:
+            return None
+        check_enabled(await self.person_of(found.token))
+        try:
+            return await self._rows.use(found) if take else found.token
+        except errors.AccessDenied:
+            return None
+
+    async def create(
+        self,
+        token: Token,
+        *,
+        secret: str = "",
+        parent: StoredToken | None = None,
+        guards: Mapping[str, int] = {},
+    ) -> CreatedToken:
+        """Creates a token without any permission check, and sets its accessor and times.
+
+        A TTL of 0 means the default TTL, or no expiry for a root token. `guards` are for `TokenRows.add`.
+        """
+        token = replace(token, created_ns=await self._rows.start_ns(token.path))
+        warnings: Sequence[str] = ()
+        if token.ttl_s or token.period_s or token.explicit_max_ttl_s or "root" not in token.policies:
+            token, warnings = _with_expiry(token, token.ttl_s, await self._tuning(token))
+        else:
+            token = replace(token, renewable=False)
+        if token.kind == "batch":
+            token = replace(token, renewable=False)
+            return CreatedToken(await self._auth(token, await self._rows.seal(token)), token, warnings)
+        shown, token = await self._rows.add(token, secret, parent, guards)
+        return CreatedToken(await self._auth(token, shown), token, warnings)
+
+    async def login(self, response: SecretsResponse, path: str) -> SecretsResponse:
+        """Creates the token that an auth method's `response.auth` describes, and returns the response with
+        the full `auth`.
+
+        `path` is the path of the login request.
+        """
+        auth = response.auth
+        assert auth is not None
+        policies = names.policies(auth["policies"], default=not auth.get("no_default_policy"))
+        if "root" in policies:
+            raise errors.InvalidArgument("auth methods cannot create root tokens")
+        made = await self.create(
+            Token(
+                accessor="",
+                kind=auth.get("token_type", "service"),
+                created_ns=0,
+                path=path,
+                policies=policies,
+                display_name=auth.get("display_name", ""),
+                entity=auth.get("entity", ""),
+                identity=auth.get("identity", ""),
+                meta=dict(auth.get("metadata") or {}),
+                login=dict(auth.get("login") or {}),
+                ttl_s=auth.get("ttl", 0),
+                max_ttl_s=auth.get("max_ttl", 0),
+                explicit_max_ttl_s=auth.get("explicit_max_ttl", 0),
+                period_s=auth.get("period", 0),
+                renewable=auth.get("renewable", True),
+                uses=auth.get("num_uses", 0),
+                cidrs=tuple(auth.get("bound_cidrs") or ()),
+            )
+        )
+        return replace(response, auth=made.auth, warnings=[*response.warnings, *made.warnings])
+
+    async def revoke_below(self, prefix: str) -> None:
+        """Revokes the tokens created at `prefix` or below it, with their descendants and secret leases."""
+        await self._rows.sweep(await self._rows.void_below(prefix), is_fresh=True)
+
+    async def void_below(self, prefix: str) -> None:
+        """Invalidates the tokens created at or below `prefix` with one commit. `tidy` removes their rows and
+        leases later.
+        """
+        await self._rows.void_below(prefix)
+
+    async def holder(self, caller: CallerIdentity) -> LeaseHolder | None:
+        """Returns the holder for the caller's secret leases; None if the caller's token is no
+        longer valid.
+        """
+        if caller.token:
+            return LeaseHolder(caller.token) if await self._rows.by_accessor(caller.token) else None
+        if not is_batch(caller.shown):
+            return LeaseHolder("")
+        found = await self._rows.find(caller.shown)
+        if found is None:
+            return None
+        parent = await self._rows.parent_of(found.token)
+        return LeaseHolder(parent.token.accessor if parent is not None else "", found.token.expires_ns)
+
+    async def expire(self, now_ns: int) -> None:
+        """Deletes expired tokens and revokes their secret leases. It costs one read if there are none."""
+        if self._rows.has_expired(now_ns):
+            await self._rows.expire(now_ns)
+
+    # --- Engine ---
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        first, _, rest = request.path.rstrip("/").partition("/")
+        operation, data, caller = request.operation, request.data, request.caller
+        if first == "roles":
+            return await self._roles.handle(operation, rest, data)
+        if first == "accessors" and operation is SecretsOperation.LIST:
+            return names.listed(self._rows.accessors())
+        if first == "create" and rest and operation in _WRITES:
+            role = await self._roles.get(rest)
+            if role is None:
+                raise errors.InvalidArgument(f"unknown role {rest}")
+            return await self._create(request, role)
+        if first not in _PATHS or (rest and first not in ("lookup", "renew", "revoke", "revoke-orphan")):
+            raise errors.NotFound(f"no handler for this path: auth/token/{request.path}")
+        data = {"token": rest, **data} if rest else data
+        if first in ("lookup", "lookup-self") and operation is SecretsOperation.READ:
+            return await self._lookup(data if first == "lookup" else {}, caller)
+        if operation not in _WRITES:
+            raise errors.NotSupported("unsupported operation")
+        match first:
+            case "create" | "create-orphan":
+                return await self._create(request, None)
+            case "lookup" | "lookup-self":
+                return await self._lookup(data if first == "lookup" else {}, caller)
+            case "lookup-accessor":
+                return SecretsResponse(data=await self._show(await self._by_accessor(data), ""))
+            case "renew" | "renew-self" | "renew-accessor":
+                return await self._renew(first, data, caller)
+            case "tidy":
+                await self._rows.tidy(self._clock.time_ns())
+                return SecretsResponse(status=202, warnings=["Tidy operation successfully finished."])
+            case _:
+                return await self._revoke(first, data, caller)
+
+    async def exists(self, path: str) -> bool:
+        kind, _, name = path.partition("/")
+        return kind != "roles" or self._roles.exists(name)
+
+    async def tidy(self, now_ns: int) -> None:
+        await self._rows.tidy(now_ns)
+
+    # --- finding ---
+
+    async def _own(self, caller: CallerIdentity) -> StoredToken:
+        """Returns the caller's own token. Raises AccessDenied if it has none or the token is invalid."""
+        if not caller.shown and not caller.token:
+            raise errors.AccessDenied("permission denied: this needs a token")
+        found = await (
+            self._rows.by_accessor(caller.token) if caller.token else self._rows.find(caller.shown)
+        )
+        if found is None:
+            raise errors.AccessDenied("bad token")
+        return found
+
+    async def own(self, caller: CallerIdentity) -> Token:
+        """Returns the caller's own token. Raises AccessDenied like `_own`."""
+        return (await self._own(caller)).token
+
+    async def _named(self, data: JSON) -> tuple[StoredToken | None, str]:
+        shown = clean(fields.text(data, "token", ""))
+        if not shown:
+            raise errors.InvalidArgument("missing token ID")
+        return await self._rows.find(shown), shown
+
+    async def _by_accessor(self, data: JSON) -> StoredToken:
+        found = await self._rows.by_accessor(_accessor(data))
+        if found is None:
+            raise errors.InvalidArgument("invalid accessor")
+        return found
+
+    async def _lookup(self, data: JSON, caller: CallerIdentity) -> SecretsResponse:
+        if not data.get("token"):
+            return SecretsResponse(data=await self._show(await self._own(caller), caller.shown))
+        found, shown = await self._named(data)
+        if found is None:
+            raise errors.AccessDenied("bad token")
+        return SecretsResponse(data=await self._show(found, shown))
+
+    # --- creating ---
+
+    async def _create(self, request: SecretsRequest, role: TokenRole | None) -> SecretsResponse:
+        retry = Retry("the token that creates this one changes all the time: try again")
+        while retry.attempt():
+            parent = await self._own(request.caller) if request.caller.token or request.caller.shown else None
+            if parent is not None and parent.token.kind == "batch":
+                raise errors.InvalidArgument("batch tokens cannot create more tokens")
+            if parent is not None and parent.token.uses:
+                raise errors.InvalidArgument("restricted use token cannot generate child tokens")
+            sudo = await self._sudo(request.caller, request.path)
+            token, warnings = new_token.wanted(request, role, parent, sudo)
+            check_enabled(await self.person_of(token))
+            secret = clean(fields.text(request.data, "id", ""))
+            if secret:
+                new_token.check_own_id(secret, token, sudo)
+            try:
+                made = await self.create(token, secret=secret, parent=parent if token.parent else None)
+                return SecretsResponse(auth=made.auth, warnings=[*warnings, *made.warnings])
+            except errors.AlreadyExists as error:
+                raise errors.InvalidArgument(str(error)) from None
+            except errors.Conflict:
+                continue  # the parent was renewed or revoked meanwhile
+
+    # --- time ---
+
+    async def _is_mounted(self, path: str) -> bool:
+        return await self._tuned(path) is not None
+
+    async def _tuning(self, token: Token) -> Tuning:
+        """Returns the limits of the token's mount. A wrapping token has those of auth/token, not of the
+        wrapped path.
+        """
+        tuning = await self._tuned(MOUNT if names.INTERNAL_POLICY in token.policies else token.path)
+        if tuning is None:
+            raise errors.NotFound(f"no handler for route {token.path!r}: its mount was removed just now")
+        return tuning
+
+    async def _renewed(
+        self, token: Token, increment_s: int, caller: CallerIdentity
+    ) -> tuple[Token, Sequence[str]]:
+        """Returns the token with a new expiry within the current limits of its role and mount, and any
+        warnings.
+        """
+        token = replace(token, renewed_ns=max(self._clock.time_ns(), token.created_ns))
+        ttl_s, role_max_s = token.ttl_s, 0
+        if token.role:
+            role = await self._roles.get(token.role)
+            if role is None:
+                raise errors.InvalidArgument(
+                    f'original token role "{token.role}" could not be found, not renewing'
+                )
+            token, role_max_s = replace(token, period_s=role.token_period), role.token_explicit_max_ttl
+        elif not token.path.startswith(f"{MOUNT}/"):
+            terms = await self._login_terms(token, caller)
+            token = replace(token, period_s=terms["period"], max_ttl_s=terms["max_ttl"])
+            ttl_s, role_max_s = terms["ttl"], terms.get("explicit_max_ttl", 0)
+        return _with_expiry(token, increment_s or ttl_s, await self._tuning(token), role_max_s)
+
+    async def _renew(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
+        increment = fields.duration_s(data, "increment")
+        retry = Retry("this token is changed by too many at once: try again")
+        while retry.attempt():
+            shown = ""
+            if path == "renew-accessor":
+                found: StoredToken | None = await self._by_accessor(data)
+            elif path == "renew" and data.get("token"):
+                found, shown = await self._named(data)
+            else:
+                found, shown = await self._own(caller), caller.shown
+            if found is None:
+                raise errors.InvalidArgument("token not found")
+            _need_service(found, "renewed")
+            if not found.token.renewable or found.token.uses == SPENT:
+                raise errors.InvalidArgument("lease is not renewable")
+            check_enabled(await self.person_of(found.token))
+            renewed, warnings = await self._renewed(found.token, increment, caller)
+            try:
+                await self._rows.change(found, renewed)
+            except errors.Conflict:
+                continue
+            return SecretsResponse(auth=await self._auth(renewed, shown), warnings=warnings)
+
+    async def _revoke(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
+        if path == "revoke-accessor":
+            if (named := await self._rows.by_accessor(_accessor(data))) is None:
+                return SecretsResponse(status=200, warnings=["No token found with this accessor"])
+            await self._rows.revoke(named.id)
+            return DONE
+        found = await self._own(caller) if path == "revoke-self" else (await self._named(data))[0]
+        _need_service(found, "revoked")
+        if path == "revoke-orphan":
+            if found is None:
+                raise errors.InvalidArgument("token to revoke not found")
+            await self._rows.revoke_orphan(found)
+        elif found is not None:
+            await self._rows.revoke(found.id)
+        return DONE
+
+    # --- answers ---
+
+    def _left_s(self, token: Token) -> int:
+        return max(0, token.expires_ns - self._clock.time_ns()) // SECOND_NS
+
+    async def _auth(self, token: Token, shown: str) -> dict[str, Any]:
+        """Returns Vault's `auth` object for a token. `lease_duration` is the TTL granted, not the
+        time left.
+        """
+        since, person = token.renewed_ns or token.created_ns, await self.person_of(token)
+        return {
+            "client_token": shown,
+            "accessor": token.accessor,
+            "policies": sorted({*token.policies, *person.policies}),
+            **({"identity_policies": list(person.policies)} if person.policies else {}),
+            "token_policies": list(token.policies),
+            "metadata": token.meta,
+            "lease_duration": (token.expires_ns - since) // SECOND_NS if token.expires_ns else 0,
+            "renewable": token.renewable,
+            "entity_id": _entity_id(token, person),
+            "token_type": token.kind,
+            "orphan": not token.parent,
+            "mfa_requirement": None,
+            "num_uses": token.uses,
+        }
+
+    async def _show(self, found: StoredToken, shown: str) -> dict[str, Any]:
+        token, person = found.token, await self.person_of(found.token)
+        answer: dict[str, Any] = {
+            "id": shown,
+            "accessor": token.accessor,
+            "policies": list(token.policies),
+            "path": token.path,
+            "meta": token.meta,
+            "display_name": token.display_name,
+            "num_uses": token.uses,
+            "orphan": not token.parent,
+            "creation_time": token.created_ns // SECOND_NS,
+            "creation_ttl": token.ttl_s,
+            "issue_time": fields.show_time(token.created_ns),
+            "expire_time": fields.show_time(token.expires_ns) or None,
+            "ttl": self._left_s(token),
+            "explicit_max_ttl": token.explicit_max_ttl_s,
+            "entity_id": _entity_id(token, person),
+            "renewable": token.renewable,
+            "type": token.kind,
+        }
+        if token.renewed_ns:
+            answer["last_renewal"] = fields.show_time(token.renewed_ns)
+            answer["last_renewal_time"] = token.renewed_ns // SECOND_NS
+        optional = {"role": token.role, "period": token.period_s, "bound_cidrs": list(token.cidrs)}
+        optional["identity_policies"] = list(person.policies)
+        return answer | {name: value for name, value in optional.items() if value}
+
+
+def _entity_id(token: Token, person: Person) -> str:
+    return person.id if person.is_linked else token.identity or token.entity
+
+
+def _with_expiry(
+    token: Token, ttl_s: int, tuning: Tuning, role_max_s: int = 0
+) -> tuple[Token, Sequence[str]]:
+    """Returns the token with an expiry `ttl_s` after its creation or renewal, and a warning if a limit
+    shortened it.
+
+    The limits of mount and role bound each period of a periodic token; only an explicit maximum bounds its
+    whole life. Raises InvalidArgument if a limit has already passed.
+    """
+    now_ns = token.renewed_ns or token.created_ns
+    max_s = min(tuning.max_s, token.max_ttl_s or tuning.max_s)
+    asked_s = token.period_s or ttl_s or tuning.default_s
+    lifetimes = (token.explicit_max_ttl_s, role_max_s, 0 if token.period_s else max_s)
+    expires_ns = min(
+        [now_ns + min(asked_s, max_s) * SECOND_NS]
+        + [token.created_ns + limit * SECOND_NS for limit in lifetimes if limit]
+    )
+    if expires_ns <= now_ns:
+        raise errors.InvalidArgument("past the max TTL, cannot renew: get a new token")
+    given_s = -((now_ns - expires_ns) // SECOND_NS)
+    warnings = (
+        [capped_warning("period" if token.period_s else "TTL", asked_s, given_s)] if given_s < asked_s else []
+    )
+    return replace(token, expires_ns=expires_ns, ttl_s=token.ttl_s if token.renewed_ns else given_s), warnings
+
+
+def _accessor(data: JSON) -> str:
+    accessor = clean(fields.text(data, "accessor", ""))
+    if not accessor:
+        raise errors.InvalidArgument("missing accessor")
+    return accessor
+
+
+def _need_service(found: StoredToken | None, change: str) -> None:
+    if found is not None and found.token.kind == "batch":
+        raise errors.InvalidArgument(f"batch tokens cannot be {change}")
+
+
+def clean(token: str) -> str:
+    """Strips the white space, quotes and byte order mark that may surround a pasted token."""
+    return token.strip(" \t\r\n\f\v\0\xa0\ufeff\u200b\"'")

@@ -1,0 +1,166 @@
+"""sys/wrapping: response wrapping, which replaces a response with a token that can fetch it once.
+
+So an intermediary can pass on a secret without seeing it, and the recipient notices if somebody else has
+unwrapped it first. The response is stored as a sealed row, named by the token's accessor.
+"""
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.request import (
+    JSON,
+    CallerIdentity,
+    SecretLease,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.core.tokens.tokens import Tokens
+from aspenfs.seams import Clock
+
+_INVALID: Final = "wrapping token is not valid or does not exist"
+_OPEN: Final = ("unwrap", "lookup", "rewrap")
+
+
+class Wrapping:
+    """The engine of sys/wrapping. `cover` wraps any response; `forget` must be called with the accessors of
+    deleted tokens.
+    """
+
+    def __init__(self, storage: EngineStorage, clock: Clock, tokens: Tokens) -> None:
+        self._storage, self._clock, self._tokens = storage, clock, tokens
+
+    async def cover(
+        self, response: SecretsResponse, ttl_s: int, path: str, entity: str = ""
+    ) -> SecretsResponse:
+        """Wraps the response to the full path `path` for `ttl_s` seconds. It cannot be unwrapped while the
+        entity with the id `entity` is disabled.
+
+        Returns it unchanged if `ttl_s` is 0, or if it is an error or already wrapped.
+        """
+        if not ttl_s:
+            if path == "sys/wrapping/wrap":
+                raise errors.InvalidArgument("endpoint requires response wrapping to be used")
+            return response
+        if response.errors or response.wrap_info is not None:
+            return response
+        return await self._wrap(_packed(response), ttl_s, path, response.auth, entity)
+
+    async def _wrap(
+        self, answer: bytes, ttl_s: int, path: str, auth: JSON | None, entity: str
+    ) -> SecretsResponse:
+        made, token, warnings = await self._tokens.create(
+            Token(
+                accessor="",
+                created_ns=0,
+                policies=(names.INTERNAL_POLICY,),
+                path=path,
+                display_name="wrapping",
+                ttl_s=ttl_s,
+                explicit_max_ttl_s=ttl_s,
+                uses=1,
+                creator=entity,
+            )
+        )
+        try:
+            await self._storage.commit({f"answer/{token.accessor}": answer})
+        except errors.AspenError:
+            await self._tokens.wrapper(made["client_token"], take=True)
+            raise
+        info = {
+            "token": made["client_token"],
+            "accessor": token.accessor,
+            "ttl": token.ttl_s,
+            "creation_time": fields.show_time(token.created_ns),
+            "creation_path": path,
+        }
+        if auth is not None:
+            info["wrapped_accessor"] = auth["accessor"]
+        return SecretsResponse(status=200, wrap_info=info, warnings=warnings)
+
+    async def forget(self, accessors: Sequence[str]) -> None:
+        gone = [
+            path for accessor in accessors if self._storage.stat(path := f"answer/{accessor}") is not None
+        ]
+        for path in gone:
+            await self._storage.commit({path: None})
+
+    # --- Engine ---
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        """Handles wrap, unwrap, lookup and rewrap. The last three need only the wrapping token, which may be
+        the caller's own.
+        """
+        if request.path == "wrap":
+            return SecretsResponse(data=request.data)  # `AccessCore` wraps it
+        if request.path not in _OPEN:
+            raise errors.NotFound(f"no handler for this path: sys/wrapping/{request.path}")
+        if (
+            request.operation not in (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+            and request.path != "lookup"
+        ):
+            raise errors.NotSupported("unsupported operation")
+        shown = _shown(request.data, request.caller)
+        token = await self._tokens.wrapper(shown, take=request.path != "lookup")
+        if token is None:
+            raise errors.InvalidArgument(_INVALID)
+        if request.path == "lookup":
+            return SecretsResponse(
+                data={
+                    "creation_time": fields.show_time(token.created_ns),
+                    "creation_ttl": token.ttl_s,
+                    "creation_path": token.path,
+                }
+            )
+        place = f"answer/{token.accessor}"
+        entry = await self._storage.get(place)
+        if entry is None:
+            raise errors.InvalidArgument(_INVALID)
+        await self._storage.commit({place: None})
+        if request.path == "unwrap":
+            return _unpacked(entry.value)
+        return await self._wrap(
+            entry.value, token.ttl_s, token.path, _unpacked(entry.value).auth, token.creator
+        )
+
+    async def exists(self, path: str) -> bool:
+        return True
+
+    async def tidy(self, now_ns: int) -> None:
+        """Does nothing: `forget` deletes a stored response when its token is deleted."""
+
+
+def _shown(data: JSON, caller: CallerIdentity) -> str:
+    shown = fields.text(data, "token", "") or caller.shown
+    if not shown:
+        raise errors.InvalidArgument("missing token")
+    return shown
+
+
+def _packed(response: SecretsResponse) -> bytes:
+    values: dict[str, Any] = asdict(response)
+    del values["errors"], values["wrap_info"]  # what has them is not wrapped
+    del values["version"], values["mount_type"]  # a node of release 0.2.0 could not unwrap them
+    body = values.pop("body")
+    try:
+        return json.dumps({**values, "body": b64encode(body).decode() if body is not None else None}).encode()
+    except (TypeError, ValueError):
+        raise errors.NotSupported("this answer can not be wrapped") from None
+
+
+def _unpacked(row: bytes) -> SecretsResponse:
+    values = json.loads(row)
+    body, lease = values.pop("body"), values.pop("lease")
+    return SecretsResponse(
+        **values,
+        body=b64decode(body) if body is not None else None,
+        lease=SecretLease(**lease) if lease is not None else None,
+    )

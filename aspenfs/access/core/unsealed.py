@@ -1,0 +1,256 @@
+"""The parts that exist only while this node is unsealed: the mount table, engines, tokens and policies.
+
+The built-in engines have fixed paths, and small storage ids that no random id will collide with.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from aspenfs import errors, limits
+from aspenfs.access.core.audit.devices import AuditDevices
+from aspenfs.access.core.audit.records import PathHashes
+from aspenfs.access.core.engine_types import EngineContext, EngineType
+from aspenfs.access.core.executor import Executor, run_inline
+from aspenfs.access.core.identity.engine import IdentityEngine
+from aspenfs.access.core.identity.index import IDENTITY, IdentityIndex
+from aspenfs.access.core.identity.people import Accounts, People, no_accounts
+from aspenfs.access.core.identity.personal import PersonalData
+from aspenfs.access.core.identity.rows import IdentityRows
+from aspenfs.access.core.logins.logins import Logins
+from aspenfs.access.core.logins.method import Fetch, MethodContext, no_fetch
+from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.logins.users import UnixUsers
+from aspenfs.access.core.mounts import EngineMount, MountTable, Tuning
+from aspenfs.access.core.policies.policy_store import PolicyStore
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsEngine, SecretsOperation, SecretsRequest
+from aspenfs.access.core.seal.state import Seal
+from aspenfs.access.core.storage import SealedStorage
+from aspenfs.access.core.tokens.leases import LeaseHolder, SecretLeases
+from aspenfs.access.core.tokens.personal_tokens import PersonalTokens
+from aspenfs.access.core.tokens.token_rows import ROOT_PATH, Token
+from aspenfs.access.core.tokens.tokens import Tokens
+from aspenfs.access.core.tokens.wrapping import Wrapping
+from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import POLICY_SYNTAX
+from aspenfs.state_machine.store import Store
+
+DROPPED_ROWS: Final = limits.TXN_OPS_MAX  # by one commit
+SYSTEM: Final = EngineMount("sys", "system", "0000000000000000", "this system itself")
+TOKENS: Final = EngineMount("auth/token", "token", "0000000000000001", "token based credentials")
+USERS: Final = EngineMount("auth/unix", "unix", "0000000000000002", "users of the cluster's hosts")
+WRAPPING: Final = EngineMount("sys/wrapping", "wrapping", "0000000000000003")
+LEASES: Final = EngineMount("sys/leases", "leases", "0000000000000004")
+
+
+class _MountStorage(SealedStorage):
+    """The storage of a removable mount. A write that races with the removal raises NotFound and leaves no
+    row.
+    """
+
+    def __init__(
+        self, store: Store, seal: Seal, entropy: Entropy, realm: bytes, mount: EngineMount, mounts: MountTable
+    ) -> None:
+        super().__init__(store, seal, entropy, realm, bytes.fromhex(mount.storage))
+        self._mount, self._mounts = mount, mounts
+
+    async def commit(
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+    ) -> int:
+        revision = await super().commit(changes, expected)
+        if not await self._mounts.has(self._mount):  # a later removal finds these rows itself
+            await super().commit(dict.fromkeys(changes))
+            raise errors.NotFound(f"{self._mount.path}/ has been removed")
+        return revision
+
+
+class UnsealedCore:
+    """Creates and connects the engines and stores of an unsealed node. `system_engine` serves sys/."""
+
+    def __init__(
+        self,
+        store: Store,
+        seal: Seal,
+        clock: Clock,
+        entropy: Entropy,
+        work: Executor,
+        realm: bytes,
+        system_engine: SecretsEngine,
+        fetch: Fetch = no_fetch,
+        login_work: Executor = run_inline,
+        accounts: Accounts = no_accounts,
+        engine_types: Mapping[str, EngineType] | None = None,
+    ) -> None:
+        self._login_work, self.engine_types = login_work, engine_types or {}
+        self._store, self._seal, self._realm = store, seal, realm
+        self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
+        system = self.storage_of(SYSTEM)
+        self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX)
+        self.path_hashes = PathHashes(system, entropy)
+        self.audit_devices = AuditDevices(system)
+        self.users = UnixUsers(self.storage_of(USERS))
+        identities = IdentityRows(self.storage_of(IDENTITY), IdentityIndex(store), clock, entropy)
+        self.people = People(identities, self.users, accounts)
+        self.personal = PersonalData(identities)
+        self.tokens = Tokens(
+            self.storage_of(TOKENS),
+            clock,
+            entropy,
+            ended=self._end_tokens,
+            sudo=self._has_sudo,
+            tuned=self.tuning,
+            login_terms=self._login_terms,
+            person_of=self.people.of_token,
+        )
+        self.personal_tokens = PersonalTokens(self.tokens, self.tuning)
+        self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
+        self.leases = SecretLeases(self.storage_of(LEASES), clock, entropy, self)
+        built_in = [one.built_in for one in self.engine_types.values() if one.built_in]
+        self.mounts = MountTable(
+            system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, *built_in, IDENTITY]
+        )
+        self._fixed: Mapping[str, SecretsEngine] = {
+            SYSTEM.storage: system_engine,
+            TOKENS.storage: self.tokens,
+            USERS.storage: self.users,
+            WRAPPING.storage: self.wrapping,
+            LEASES.storage: self.leases,
+            IDENTITY.storage: IdentityEngine(store, identities, self.mounts),
+        }
+        self.logins = Logins(self.mounts, self.tokens, clock, self.people, store)
+
+    def storage(self, name: bytes) -> SealedStorage:
+        return SealedStorage(self._store, self._seal, self._entropy, self._realm, name)
+
+    def storage_of(self, mount: EngineMount) -> SealedStorage:
+        return self.storage(bytes.fromhex(mount.storage))
+
+    def _make(self, mount: EngineMount) -> SecretsEngine:
+        if mount.storage in self._fixed:
+            return self._fixed[mount.storage]
+        tuned = partial(self._tuning_of, mount.storage)
+        storage = _MountStorage(self._store, self._seal, self._entropy, self._realm, mount, self.mounts)
+        if mount.type in METHODS:
+            current = partial(self._current, mount)
+            return METHODS[mount.type].make(
+                MethodContext(
+                    storage,
+                    self._clock,
+                    self._entropy,
+                    current,
+                    self.mounts,
+                    self._work,
+                    self._fetch,
+                    self._login_work,
+                    self._store.require_level,
+                )
+            )
+        context = EngineContext(mount, storage, self._store, self._clock, self._entropy, self._work, tuned)
+        return self.engine_types[mount.type].make(context)
+
+    def _tuning_of(self, storage: str) -> Tuning:
+        """Returns the current limits of the mount with this storage id, or the defaults if it is gone."""
+        return next((mount.tuning for mount in self.mounts.known if mount.storage == storage), Tuning())
+
+    def _current(self, mount: EngineMount) -> EngineMount:
+        """Returns a mount as it is tuned and placed now, or as it was if it is gone."""
+        return next((known for known in self.mounts.known if known.storage == mount.storage), mount)
+
+    async def _login_terms(self, token: Token, caller: CallerIdentity) -> JSON:
+        return await self.logins.terms(token, caller)
+
+    async def _end_tokens(self, accessors: Sequence[str]) -> None:
+        await self.leases.end_of_tokens(accessors)
+        await self.wrapping.forget(accessors)
+
+    async def _has_sudo(self, caller: CallerIdentity, path: str) -> bool:
+        acl = await self.policies.acl(caller)
+        return acl.allows(SecretsOperation.UPDATE, f"{TOKENS.path}/{path}", sudo=True)
+
+    async def engines(self) -> Sequence[SecretsEngine]:
+        """Returns the engines of all mounts."""
+        return [self.mounts.engine(mount) for mount in (await self.mounts.table()).values()]
+
+    async def found(self) -> str:
+        """Creates the first mounts, and returns a new root token."""
+        await self.add_first_mounts()
+        await self.path_hashes.load()  # else the first read would count as a change of the secrets
+        return await self.root_token()
+
+    async def add_first_mounts(self) -> None:
+        first = [EngineMount(one.first_path, kind, "") for kind, one in self.engine_types.items()]
+        await self.mounts.add(*(mount for mount in first if mount.path))
+
+    async def root_token(self, secret: str = "") -> str:
+        """Creates a root token and returns it. Its value is `secret`, or random if that is empty."""
+        root = Token(accessor="", policies=("root",), path=ROOT_PATH, created_ns=0, display_name="root")
+        return str((await self.tokens.create(root, secret=secret)).auth["client_token"])
+
+    # --- `LeaseEnvironment` ---
+
+    async def end_lease(self, path: str, data: JSON) -> None:
+        _, engine, below = await self.route(path)
+        await engine.handle(SecretsRequest(SecretsOperation.UPDATE, below, data))
+
+    async def tuning(self, path: str) -> Tuning | None:
+        found = await self.mounts.find(path)
+        return found[0].tuning if found is not None else None
+
+    async def holder(self, caller: CallerIdentity) -> LeaseHolder | None:
+        return await self.tokens.holder(caller)
+
+    async def revoke_tokens(self, prefix: str) -> None:
+        await self.tokens.revoke_below(prefix)
+
+    # --- mounts ---
+
+    async def mount(self, mount: EngineMount) -> None:
+        """Adds a mount, which inherits no token or lease from an earlier one of its path."""
+        await self._clear(mount.path, mount.type)
+        await self.mounts.add(mount)
+
+    async def remount(self, source: str, target: str) -> None:
+        """Moves a mount and revokes its tokens, as Vault does. Raises InvalidArgument if it has secret
+        leases.
+        """
+        if self.leases.has_below(source):  # a lease finds its engine by the path
+            raise errors.InvalidArgument(
+                f"{source}/ has leases: wait for their end, or write sys/leases/revoke-prefix/{source}"
+            )
+        if (mount := (await self.mounts.table()).get(source)) is not None:
+            await self._clear(target, mount.type)
+        await self.mounts.move(source, target)
+        await self.tokens.revoke_below(source)
+
+    async def _clear(self, path: str, kind: str) -> None:
+        """Invalidates the tokens and secret leases that an interrupted unmount, or one by release 0.2.0, left
+        at a free path.
+        """
+        if await self.mounts.is_free(path):
+            await self.leases.forget_below(path)
+            if kind in METHODS:
+                await self.tokens.void_below(path)
+
+    async def drop(self, mount: EngineMount) -> None:
+        """Deletes the secret leases, tokens and rows of a mount that has been removed from the table.
+
+        The tokens and leases are invalid already, since they are valid only while their mount exists.
+        """
+        await self.leases.forget_below(mount.path)
+        await self.tokens.revoke_below(mount.path)
+        if mount.type in METHODS:
+            await self._fixed[IDENTITY.storage].tidy(self._clock.time_ns())  # deletes its aliases
+        storage = self.storage_of(mount)
+        while page := list(islice(storage.walk(), DROPPED_ROWS)):
+            await storage.commit(dict.fromkeys(page))
+
+    async def route(self, path: str) -> tuple[str, SecretsEngine, str]:
+        """Returns the mount path, the engine and the rest of `path`. Raises NotFound if nothing is mounted
+        there.
+        """
+        found = await self.mounts.find(path)
+        if found is None:
+            raise errors.NotFound(f"no handler for route {path!r}: nothing is mounted there")
+        mount, below = found
+        return mount.path, self.mounts.engine(mount), below

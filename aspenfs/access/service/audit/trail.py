@@ -1,0 +1,335 @@
+"""Writes the audit trail to `audit/` in the state directory, which may be on a separate disk.
+
+    audit/0000000000000001.jsonl     the name is the number of the file's first record
+
+A record is in the page cache before its access is answered, and on disk within 250 ms. All blocks of a file
+are allocated when it is created. So a full disk is detected between two files, before any access that could
+not be recorded. Reading and writing secrets then fails; the rest of the node keeps working.
+
+The content of a record is defined in `access/core/audit/records.py`, and the hash chain in
+`access/core/audit/chain.py`.
+"""
+
+import ctypes
+import errno
+import logging
+import os
+from collections import OrderedDict
+from contextlib import suppress
+from json.encoder import encode_basestring_ascii as quoted
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.audit.chain import ChainLink, read_link
+from aspenfs.access.core.audit.records import OK, AuditRecord, TrailHead, TrailHeads
+from aspenfs.access.core.fields import show_time
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
+from aspenfs.seams import Clock
+
+log = logging.getLogger(__name__)
+
+DIRECTORY: Final = "audit"
+SYNC_S: Final = 0.2  # from a record to its sync
+HEAD_S: Final = 60  # between two publications of the trail's head
+_LAST_BYTES: Final = 256 * KIB  # kept free in each file, for accesses that have begun; far more than a line
+_BATCHES_MAX: Final = 50  # that wait for a slow audit device: 10 s of records
+_KEEP_SIZE: Final = 1  # fallocate(2): blocks for what comes, and the file ends where its bytes do
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+def files(directory: Path) -> list[Path]:
+    """Returns the audit files in `directory`, oldest first."""
+    return sorted(directory.glob("*.jsonl"))
+
+
+class AuditTrail:
+    """The `Audit` that appends to this node's audit files. No file is created before the first record."""
+
+    def __init__(
+        self,
+        directory: Path,
+        clock: Clock,
+        heads: TrailHeads,
+        *,
+        file_bytes: int = AUDIT_FILE_BYTES,
+        files_max: int = AUDIT_FILES_MAX,
+    ) -> None:
+        self._directory, self._clock, self._heads = directory, clock, heads
+        self._file_bytes, self._files_max = file_bytes, files_max
+        self._file = -1
+        self._size = 0
+        self._replaced: list[int] = []  # files that are full, and not on disk yet
+        self._failed = ""  # why the current file gets no more records
+        self._link, self._first = ChainLink(), 1
+        self.synced = self._published = TrailHead(ChainLink(), 1)
+        self._written = trio.Event()
+        self._names = _ProcessNames()
+        # For `copies.py`: the records since the last sync, those of earlier syncs, and its failures.
+        self._uncopied: list[bytes] = []
+        self._to_copy, self.batches = trio.open_memory_channel[bytes](_BATCHES_MAX)
+        self.copy_problems: dict[str, ClusterProblem] = {}
+        self._second, self._shown = -1, ""
+        self._strangers, self._left_out = _RateLimit(), 0
+
+    @property
+    def place(self) -> str:
+        return str(self._directory)
+
+    @property
+    def head(self) -> TrailHead:
+        return TrailHead(self._link, self._first)
+
+    def known(self) -> TrailHead | None:
+        """Returns the head of this trail that was last published to the replicated state, or None."""
+        return self._heads.read()
+
+    # --- `Audit` ---
+
+    def check_room(self) -> None:
+        if self._size > self._file_bytes - _LAST_BYTES or self._file < 0 or self._failed:
+            try:
+                if self._file < 0 and not self._failed:
+                    self._go_on()
+                else:
+                    self._begin_file()
+            except OSError as error:
+                raise self._refusal(error) from None
+
+    def write(self, access: AuditRecord) -> None:
+        is_stranger = access.result != OK or (access.uid is None and not access.token and not access.entity)
+        if is_stranger and not self._strangers.take(self._clock.monotonic_ns()):
+            self._left_out += 1
+            return
+        line, link = self._link.add(self._fields(access))
+        try:
+            if os.write(self._file, line) < len(line):
+                raise OSError(errno.ENOSPC, "only a part could be written")
+        except OSError as error:
+            self._failed = error.strerror or "failed"
+            os.ftruncate(self._file, self._size)
+            raise self._refusal(error) from None
+        self._link, self._size, self._left_out = link, self._size + len(line), 0
+        self._uncopied.append(line)
+        self._written.set()
+
+    def _refusal(self, error: OSError) -> errors.AspenError:
+        told = f"the audit trail in {self._directory} cannot be written, so no secret is read or written"
+        if error.errno in _FULL:
+            return errors.NoSpace(f"{told}: its disk is full")
+        return errors.Unavailable(f"{told}: {error.strerror}")
+
+    def _fields(self, access: AuditRecord) -> str:
+        operation, path, result, version, revision, uid, gid, pid, token, remote, client = access[:11]
+        name = quoted(self._names.find(pid)) if pid else '""'
+        return (
+            f'"time":"{self._time()}","uid":{_number(uid)},"gid":{_number(gid)},"pid":{_number(pid or None)},'
+            f'"command":{name},"token":{quoted(token)},"remote":{quoted(remote)},"operation":"{operation}",'
+            f'"path":{quoted(path)},"version":{version or "null"},"result":"{result}","revision":{revision}'
+            + (f',"client":{quoted(client)}' if client else "")
+            + (f',"reason":{quoted(access.reason)}' if access.reason else "")
+            + (
+                f',"entity":{quoted(access.entity)},"entity_id":{quoted(access.entity_id)}'
+                if access.entity
+                else ""
+            )
+            + (f',"left_out":{self._left_out}' if self._left_out else "")
+        )
+
+    def _time(self) -> str:
+        second, rest = divmod(self._clock.time_ns(), 1_000_000_000)
+        if second != self._second:
+            self._second, self._shown = second, show_time(second * 1_000_000_000)[:-1]
+        return f"{self._shown}.{rest // 1000:06d}Z"
+
+    # --- files ---
+
+    def _go_on(self) -> None:
+        """Resumes the last file of the previous run after its last whole record, or starts a new file if that
+        is not possible.
+        """
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        found, known = files(self._directory), self.known()
+        self._link = known.link if known is not None else ChainLink()
+        if found:
+            self._first = int(found[0].stem)
+            descriptor = os.open(found[-1], os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+            size = os.fstat(descriptor).st_size
+            start = max(0, size - _LAST_BYTES)
+            tail = os.pread(descriptor, _LAST_BYTES, start)
+            whole = tail.rfind(b"\n") + 1
+            link = read_link(tail[tail.rfind(b"\n", 0, max(whole - 1, 0)) + 1 : whole])
+            if link is not None and link.record >= self._link.record:
+                os.ftruncate(descriptor, start + whole)  # a line that a loss of power has cut
+                self._file, self._size, self._link = descriptor, start + whole, link
+                self._written.set()  # the previous daemon may not have synced or published its last records
+                return
+            os.close(descriptor)
+            # Numbers are never used twice, whatever has become of that file.
+            lines = found[-1].read_bytes().count(b"\n")
+            self._link = self._link._replace(record=max(self._link.record, int(found[-1].stem) + lines))
+        if self._link.record:
+            log.warning("audit: the end of the trail is missing or damaged: run `aspen audit verify`")
+        self._begin_file()
+
+    def _begin_file(self) -> None:
+        """Starts a new file and deletes the oldest ones beyond the limit. Raises OSError, changing nothing,
+        if there is no room.
+        """
+        line, link = self._link.begin_file(self._time())
+        path = self._directory / f"{link.record:016d}.jsonl"
+        descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            _allocate(descriptor, self._file_bytes)
+            if os.write(descriptor, line) < len(line):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        except OSError:
+            os.close(descriptor)
+            path.unlink()
+            raise
+        if self._file >= 0:
+            self._replaced.append(self._file)
+        self._file, self._size, self._link, self._failed = descriptor, len(line), link, ""
+        for old in files(self._directory)[: -self._files_max]:
+            old.unlink()
+        self._first = int(files(self._directory)[0].stem)
+        self._written.set()
+
+    # --- background tasks ---
+
+    async def run(self) -> None:
+        if files(self._directory):  # detects a trail that was truncated while the daemon was down
+            try:
+                self.check_room()
+            except errors.AspenError as error:
+                log.warning("%s", error)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_synced)
+            while True:
+                await trio.sleep(HEAD_S)
+                await self.publish()
+
+    async def publish(self) -> None:
+        """Writes the newest synced link to the replicated state, if it has advanced."""
+        if self.synced != self._published:
+            head = self.synced
+            try:
+                await self._heads.write(head)
+                self._published = head
+            except errors.AspenError as error:
+                log.warning("audit: the cluster is told later how far the trail is: %s", error)
+
+    async def _keep_synced(self) -> None:
+        """Syncs the files shortly after each write, in a thread so that the event loop does not block."""
+        while True:
+            await self._written.wait()
+            await trio.sleep(SYNC_S)
+            self._written = trio.Event()
+            with suppress(trio.WouldBlock):  # the numbers of a copy's records show the gap
+                self._to_copy.send_nowait(b"".join(self._uncopied))
+            self._uncopied.clear()
+            head, replaced = self.head, list(self._replaced)
+            try:
+                await trio.to_thread.run_sync(self._sync, [*replaced, self._file])
+            except OSError as error:
+                log.error("audit: records may be lost: %s", error.strerror)
+                self._failed = error.strerror or "failed"
+            else:
+                self.synced = head
+            for descriptor in replaced:
+                self._replaced.remove(descriptor)
+                os.close(descriptor)
+
+    def _sync(self, descriptors: list[int]) -> None:
+        for descriptor in descriptors:
+            os.fdatasync(descriptor)
+        if not os.fstat(descriptors[-1]).st_nlink:
+            raise OSError(errno.ENOENT, "somebody has removed or replaced its file; a new one begins")
+        if len(descriptors) > 1 or self.synced.link.record == 0:
+            directory = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.fsync(directory)
+            finally:
+                os.close(directory)
+
+    def problem(self) -> ClusterProblem | None:
+        """Returns a problem for `aspen status` if the audit disk is nearly full or a write has failed;
+        otherwise None.
+        """
+        if self._file < 0 and not self._failed:
+            return None
+        disk = os.statvfs(self._directory)
+        free = disk.f_bavail * disk.f_frsize
+        if free >= 2 * self._file_bytes and not self._failed:
+            return None
+        left = 0 if self._failed else max(0, self._file_bytes - _LAST_BYTES - self._size)
+        after = f"after {left >> 10} KiB of records more " if left else ""
+        return ClusterProblem(
+            f"the disk of the audit trail {self._directory} is {'nearly ' if left else ''}full",
+            f"free some space there: {after}reading and writing secrets fails with ENOSPC, and nothing else, "
+            "until there is room",
+        )
+
+
+class _RateLimit:
+    """A token bucket for the records of failed or anonymous requests.
+
+    Without it, anybody could flood the trail until the important records are rotated away.
+    """
+
+    _MOST: Final = 1_000  # the burst size
+    _A_SECOND: Final = 10  # the sustained rate
+
+    def __init__(self) -> None:
+        self._left, self._at_ns = float(self._MOST), 0
+
+    def take(self, now_ns: int) -> bool:
+        earned = (now_ns - self._at_ns) * self._A_SECOND / 1e9
+        self._left, self._at_ns = min(self._MOST, self._left + earned), now_ns
+        if self._left < 1:
+            return False
+        self._left -= 1
+        return True
+
+
+class _ProcessNames:
+    """Looks up the command names of processes in /proc.
+
+    It keeps the files open: a descriptor never refers to a later process with the same pid, and reading it is
+    ten times faster.
+    """
+
+    _KEPT: Final = 64
+
+    def __init__(self) -> None:
+        self._open: OrderedDict[int, int] = OrderedDict()
+
+    def find(self, pid: int) -> str:
+        """Returns the command name of a process, with invalid UTF-8 escaped; "" if the process has exited."""
+        for _ in range(2):
+            descriptor = self._open.get(pid)
+            try:
+                if descriptor is None:
+                    descriptor = self._open[pid] = os.open(f"/proc/{pid}/comm", os.O_RDONLY | os.O_CLOEXEC)
+                    if len(self._open) > self._KEPT:
+                        os.close(self._open.popitem(last=False)[1])
+                return os.pread(descriptor, 64, 0).removesuffix(b"\n").decode(errors="backslashreplace")
+            except OSError:  # it has ended; another one may have its number by now
+                if descriptor is None:
+                    return ""
+                os.close(self._open.pop(pid))
+        return ""
+
+
+def _number(value: int | None) -> str:
+    return "null" if value is None else str(value)
+
+
+def _allocate(descriptor: int, size: int) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
+    if libc.fallocate(descriptor, _KEEP_SIZE, 0, size) and (code := ctypes.get_errno()) != errno.EOPNOTSUPP:
+        raise OSError(code, os.strerror(code))

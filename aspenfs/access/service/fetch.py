@@ -1,0 +1,84 @@
+"""The HTTP client by which auth methods reach an issuer: the daemon's `Fetch`.
+
+A request has one deadline. The callers choose the URLs and the proxy, and bound the rate.
+"""
+
+import functools
+import logging
+import socket
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import urlencode, urlsplit
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.logins.method import Fetched
+from aspenfs.host.loopback import is_loopback
+from aspenfs.outgoing.server_errors import error_text
+from aspenfs.outgoing.tls import client_context
+from aspenfs.outgoing.url import Url, parse_url
+
+log = logging.getLogger(__name__)
+
+DEADLINE_S: Final = 5.0  # from resolving the name to the last byte
+BODY_BYTES_MAX: Final = 256 << 10  # 100 keys with their certificates
+_RESOLVERS_MAX: Final = 8  # threads; one outlives its request while DNS does not answer
+_CONTEXTS_MAX: Final = 16  # the one with the host's CAs has about 1 MB
+_context: Final = functools.lru_cache(_CONTEXTS_MAX)(client_context)
+
+
+class HttpFetch:
+    def __init__(self, deadline_s: float = DEADLINE_S) -> None:
+        self._deadline_s, self._resolvers = deadline_s, trio.CapacityLimiter(_RESOLVERS_MAX)
+
+    def lock(self) -> trio.Lock:
+        return trio.Lock()
+
+    async def __call__(
+        self,
+        url: str,
+        *,
+        ca_pem: str = "",
+        form: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        proxy_url: str = "",
+    ) -> Fetched:
+        is_document = form is None and not headers  # a stranger can cause the other requests at any rate
+        cause = f"no whole answer in {self._deadline_s:g} s"
+        try:
+            with trio.move_on_after(self._deadline_s):
+                place = parse_url(urlsplit(url).geturl())  # with the scheme in lower case
+                answer = await self._request(place, ca_pem, form, headers or {}, proxy_url)
+                if form is None and answer.status != 200:  # the audit trail has the refusals of a form
+                    said = error_text(answer.body, " ".join((headers or {}).values()).split())
+                    level = logging.WARNING if is_document else logging.INFO  # a login may not need UserInfo
+                    log.log(level, "secrets: an issuer refuses: %s: HTTP %d %s", url, answer.status, said)
+                return answer
+        except (errors.PeerUnreachable, errors.TooLarge, OSError, ValueError) as error:
+            cause = str(error)
+        if is_document:
+            log.warning("secrets: an issuer cannot be reached: %s: %s", url, cause)
+        raise errors.Unavailable(f"{url}: {cause}")
+
+    async def _request(
+        self, url: Url, ca_pem: str, form: Mapping[str, str] | None, more: Mapping[str, str], proxy_url: str
+    ) -> Fetched:
+        from aspenfs.outgoing.daemon_client import Route, request  # imported late: it loads h11
+
+        async def resolved(url: Url) -> Route:
+            resolve = functools.partial(socket.getaddrinfo, url.host, url.port, type=socket.SOCK_STREAM)
+            found = await trio.to_thread.run_sync(resolve, abandon_on_cancel=True, limiter=self._resolvers)
+            return Route(url, [str(one[4][0]) for one in found])
+
+        headers, body, tls = {**more, "accept": "application/json, application/jwk-set+json"}, None, None
+        if form is not None:
+            headers["content-type"], body = "application/x-www-form-urlencoded", urlencode(form).encode()
+        if url.has_tls:
+            tls = await trio.to_thread.run_sync(_context, None, ca_pem, abandon_on_cancel=True)
+        proxy = await resolved(parse_url(proxy_url)) if proxy_url and not is_loopback(url.host) else None
+        route = Route(url, [url.host]) if proxy else await resolved(url)
+        async with request(route, proxy, tls, headers, body) as answer:
+            if not await answer.read(BODY_BYTES_MAX):
+                raise errors.TooLarge(f"the answer has more than {BODY_BYTES_MAX >> 10} KiB")
+        return Fetched(answer.status, answer.headers, bytes(answer.body))

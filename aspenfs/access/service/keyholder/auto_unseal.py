@@ -1,0 +1,133 @@
+"""Unseals the secrets when a node starts with the mount option `unseal=FILE`.
+
+The file is tried once this node has the current state, so that a new opener works and a removed one does not.
+Without a majority, it is tried against the node's own copy. After a failure it is retried whenever the file
+or the openers change, until the node has been unsealed once: a later `aspen secrets seal` is not undone.
+
+The file's format is in `files.py` and `access/core/seal/unseal_file.py`.
+"""
+
+import logging
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.seal.unseal_file import open_by_file
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.limits import UNSEAL_MAJORITY_S
+from aspenfs.state_machine.store import Store
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 1.0  # between two looks at the file after a failure
+_PAUSE_S: Final = 0.1  # after a read that found no majority
+_NO_MAJORITY: Final = f"no majority of the voters has answered in {UNSEAL_MAJORITY_S} s"
+
+
+class AutoUnseal:
+    """The startup task of secrets/ that unseals with the file at `path`, and reports a failure as a
+    problem.
+    """
+
+    def __init__(self, core: AccessCore, store: Store, path: str) -> None:
+        self._core, self._store, self._path = core, store, path
+        self._settled = trio.Event()
+        self._has_majority = False
+        self._failure = ""
+
+    async def run(self) -> None:
+        """Tries the file until the node is unsealed, by this file or in any other way."""
+        seal = self._core.seal
+        with trio.move_on_after(UNSEAL_MAJORITY_S):
+            await self._wait_for_majority()
+        if not self._has_majority and not self._has_secrets():
+            self._failure = _NO_MAJORITY  # the others may have secrets, so none are made here
+            self._settled.set()
+            await self._wait_for_majority()
+        tried: object = None
+        while not seal.is_open:
+            inputs = self._inputs()
+            # Shares that somebody is entering must not be mixed with the key of a file.
+            if inputs != tried and not seal.keys.progress and (tried is None or self._has_secrets()):
+                tried = inputs if await self._try() else None
+                if tried is not None:
+                    continue
+            self._settled.set()
+            await trio.sleep(LOOK_S)
+        self._failure = ""
+        self._settled.set()
+
+    async def ready(self) -> str:
+        """Waits until the node is unsealed or the first attempt has failed. Returns a warning, or ""."""
+        await self._settled.wait()
+        if problem := self.problem():
+            return f"{problem.cause}: {problem.advice}"
+        return "" if self._has_majority else f"{_NO_MAJORITY}: the secrets are open, but reads need one"
+
+    def problem(self) -> ClusterProblem | None:
+        if not self._failure or self._core.seal.is_open:
+            return None
+        if self._failure == _NO_MAJORITY:
+            advice = "start the other nodes; the file is tried again then"
+        elif self._has_secrets():
+            advice = (
+                "copy the file from another host or correct it; or run `aspen secrets unseal`, and "
+                f"then `aspen secrets opener add NEW_NAME {self._path}`"
+            )
+        else:
+            advice = (
+                f"run `aspen secrets init`, then `aspen secrets opener add NAME {self._path}`; if "
+                "there were secrets before, restore a backup instead"
+            )
+        return ClusterProblem(
+            f"the secrets are sealed: unseal={self._path} has failed: {self._failure}", advice
+        )
+
+    def figures(self) -> Mapping[str, int]:
+        return {"unseal_failed": int(self.problem() is not None)}
+
+    async def _wait_for_majority(self) -> None:
+        while not self._has_majority:
+            try:
+                await self._store.barrier()
+                self._has_majority = True
+            except errors.AspenError:
+                await trio.sleep(_PAUSE_S)
+
+    async def _try(self) -> bool:
+        """Makes one attempt. Returns False after a transient failure, when the same file should be tried
+        again.
+        """
+        try:
+            await open_by_file(self._core, self._path)
+        except errors.AspenError as error:
+            if self._core.seal.is_open:
+                log.warning("the secrets are made, but not all of %s is in them: %s", self._path, error)
+            elif self._failure != str(error):
+                log.warning("the secrets stay sealed: %s; next step: `aspen secrets unseal`", error)
+            self._failure = str(error)
+            return not isinstance(error, errors.ClusterError | errors.NoSpace | errors.Sealed)
+        log.info("the secrets are open")
+        return True
+
+    def _has_secrets(self) -> bool:
+        with suppress(errors.Corrupt, errors.Diverged):
+            return self._core.seal.config is not None
+        return False
+
+    def _inputs(self) -> object:
+        """Returns the seal configuration and the file's identity. A failed attempt is repeated when these
+        change.
+        """
+        config = file = None
+        with suppress(errors.Corrupt, errors.Diverged):
+            config = self._core.seal.config
+        with suppress(OSError):
+            found = os.stat(self._path)
+            file = found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns
+        return config, file

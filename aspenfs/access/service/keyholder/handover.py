@@ -1,0 +1,117 @@
+"""Keeps the secrets open when a successor replaces the daemon (docs/dev/design/secrets.md).
+
+The old key process writes the root key into a socket pair, whose other end goes through the keeper and the
+successor to the new key process. After a crash there is no such socket, and only `unseal=FILE` opens the
+secrets. The message's format is in `process.py`.
+"""
+
+import logging
+import os
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.audit.records import OK, AuditRecord
+from aspenfs.access.core.logins import lockout
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.seal.state import Seal
+from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
+from aspenfs.access.service.keyholder.frames import Descriptor
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.seams import Succession
+
+log = logging.getLogger(__name__)
+
+DESCRIPTOR: Final = "secrets"  # its name for the keeper, in all releases
+_MAJORITY_S: Final = 1.0  # of the pause; the successor has waited for a majority already
+_SEALED: Final = (
+    "the secrets are sealed, since their keys have ended with the previous daemon: run `aspen secrets unseal`"
+)
+
+
+async def hand_over(core: AccessCore, succession: Succession) -> None:
+    """Leaves the root key to the successor if the secrets are open. They stay open in this daemon."""
+    if core.seal.is_open:
+        with trio.move_on_after(_MAJORITY_S), suppress(errors.AspenError):
+            for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # a new one is only in memory
+                await lockouts.save()
+        writing, reading = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with writing, reading, _attempt(core, "sys/handover"):
+            await core.seal.keys.ask("hand_over", Descriptor(writing.fileno()))
+            succession.leave(DESCRIPTOR, reading.fileno())
+
+
+async def take_over(core: AccessCore, succession: Succession, unseal_file: str | None) -> None:
+    """Opens the secrets if the previous daemon had them open: by the key that it has left, or else by
+    `unseal_file`. Then it admits requests. A failure is logged.
+    """
+    seal, descriptor = core.seal, succession.take(DESCRIPTOR)
+    try:
+        if seal.was_open and descriptor is not None:
+            with _attempt(core, "sys/takeover"):
+                await seal.unseal_by_handover(Descriptor(descriptor))
+        if seal.was_open and not seal.is_open and unseal_file is not None:
+            with suppress(errors.AspenError):  # `AutoUnseal` tries again, and reports it
+                with trio.move_on_after(_MAJORITY_S) as waiting:
+                    await core.store.barrier()  # an opener may have been removed
+                if not waiting.cancelled_caught and seal.config is not None:
+                    await seal.unseal_by_file(unseal_file)
+    finally:
+        if descriptor is not None:
+            os.close(descriptor)
+        seal.end_takeover()
+
+
+@contextmanager
+def _attempt(core: AccessCore, path: str) -> Iterator[None]:
+    """Logs an error in place of raising it, and audits the outcome. A full trail does not cost the keys: it
+    refuses every access to a secret anyway.
+    """
+    result = OK
+    try:
+        yield
+    except errors.AspenError as error:
+        result = type(error).__name__
+        log.warning("the keys of the secrets are not handed over: %s", error)
+    with suppress(errors.AspenError):
+        core.audit.check_room()
+        ids = os.geteuid(), os.getegid(), os.getpid()
+        core.audit.write(AuditRecord("update", path, result, 0, core.store.revision, *ids))
+
+
+class SecretsStartup:
+    """The `Startup` of secrets/. It runs `unseal` unless the secrets are open already or were
+    sealed by a request, and warns if a takeover has left them sealed.
+    """
+
+    def __init__(self, seal: Seal, unseal: AutoUnseal | None) -> None:
+        self._seal, self._unseal = seal, unseal
+
+    @cached_property
+    def _needed(self) -> AutoUnseal | None:
+        """`unseal` if it has to run. It is first read after `take_over`."""
+        return None if self._seal.is_open or self._seal.is_sealed_by_request else self._unseal
+
+    async def run(self) -> None:
+        if self._needed is not None:
+            await self._needed.run()
+
+    async def ready(self) -> str:
+        if self._needed is not None:
+            return await self._needed.ready()
+        if self._seal.is_open or not self._seal.was_open:
+            return ""
+        self._seal.forget_open()  # later restarts lose nothing
+        log.warning("%s", _SEALED)
+        return _SEALED
+
+    def problem(self) -> ClusterProblem | None:
+        return None if self._unseal is None else self._unseal.problem()
+
+    def figures(self) -> Mapping[str, int]:
+        return {} if self._unseal is None else self._unseal.figures()

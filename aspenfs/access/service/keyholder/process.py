@@ -1,0 +1,149 @@
+"""The key process. It runs as `python -m` of this module, with a socket as its standard input.
+
+Before it accepts a key, it locks its memory against swapping, and forbids core dumps and inspection by other
+processes. It exits with the daemon, and writes nothing but responses and the message of a handover.
+
+That message goes to the key process of the daemon's successor, which may be of another release:
+
+    format (1 byte: 1) | root key (32 bytes)
+"""
+
+import ctypes
+import os
+import resource
+import signal
+import socket
+import struct
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core.seal.keyholder import KeyHolder
+from aspenfs.access.core.seal.keyring import KEY_BYTES
+from aspenfs.access.service.keyholder import frames
+from aspenfs.access.service.keyholder.files import FileKeyHolder
+from aspenfs.host.system import SystemEntropy
+
+_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE = 1, 4
+_MCL_CURRENT, _MCL_FUTURE = 1, 2
+_HANDOVER_FORMAT: Final = b"\x01"
+_DESCRIPTOR: Final = struct.Struct("i")
+_RIGHTS_BYTES: Final = socket.CMSG_LEN(_DESCRIPTOR.size)
+METHODS: Final = frozenset(
+    (
+        "found",
+        "share_anew",
+        "offer_share",
+        "forget_shares",
+        "seal",
+        "load",
+        "rotated",
+        "without",
+        "terms",
+        "derive",
+        "derive_by",
+        "check_set",
+        "wrap_root",
+        "prove",
+        "give_up",
+        "open_by_file",
+        "found_by_file",
+        "hand_over",
+        "take_over",
+    )
+)
+
+
+def protect(parent: int) -> None:
+    """Protects this process's memory from dumps and swapping, and ties its life to the process `parent`.
+
+    Raises NotPermitted, with advice, if dumps cannot be disabled, or the host has swap and the memory cannot
+    be locked.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        sys.exit(1)  # the parent has died already, so no death signal will come
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if libc.prctl(_PR_SET_DUMPABLE, 0):
+        raise errors.NotPermitted("prctl(PR_SET_DUMPABLE) failed: the keys could be dumped")
+    if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE) and _has_swap():
+        raise errors.NotPermitted(
+            "the keys of the secrets could be swapped to a disk: run the daemon as root, or allow it to lock "
+            "64 MB (ulimit -l 65536, LimitMEMLOCK=64M), or turn swap off"
+        )
+
+
+def _has_swap() -> bool:
+    return len(Path("/proc/swaps").read_text().splitlines()) > 1
+
+
+class ProcessKeyHolder(FileKeyHolder):
+    def hand_over(self, successor: socket.socket) -> None:
+        """Sends the root key. The keyring is not sent, since the store has its newest form."""
+        successor.send(_HANDOVER_FORMAT + self._open()[0])
+
+    def take_over(self, predecessor: socket.socket, keyring: bytes) -> None:
+        """Unseals with the message of `hand_over`, and leaves that in the socket: this daemon may still fail
+        to start.
+
+        Raises NotSupported for an unknown format, and AccessDenied if the key does not decrypt `keyring`.
+        """
+        message = predecessor.recv(1 + KEY_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        if message[:1] != _HANDOVER_FORMAT:
+            raise errors.NotSupported("the previous daemon has left them in a format that this release lacks")
+        self.open_root(message[1:], keyring)
+        self.forget_shares()
+
+
+class KeyServer:
+    def __init__(self, connection: socket.socket, holder: KeyHolder) -> None:
+        self._connection, self._holder = connection, holder
+
+    def serve(self) -> None:
+        """Handles requests one at a time until the daemon closes the socket."""
+        while True:
+            header, rights, _, _ = self._connection.recvmsg(frames.LENGTH_BYTES, _RIGHTS_BYTES)
+            if not header:
+                return
+            if len(header) < frames.LENGTH_BYTES:
+                header += self._received(frames.LENGTH_BYTES - len(header))
+            method, arguments = frames.unpacked(self._received(frames.length(header)))
+            if rights:
+                with socket.socket(fileno=_DESCRIPTOR.unpack(rights[0][2])[0]) as passed:
+                    answer = self.answer(method, [passed, *arguments])
+            else:
+                answer = self.answer(method, arguments)
+            self._connection.sendall(frames.packed(answer))
+
+    def _received(self, size: int) -> bytes:
+        return self._connection.recv(size, socket.MSG_WAITALL)
+
+    def answer(self, method: str, arguments: Any) -> Any:
+        error, message, result = "", "", None
+        try:
+            assert method in METHODS
+            result = getattr(self._holder, method)(*arguments)
+        except errors.AspenError as raised:
+            error, message = type(raised).__name__, str(raised)
+        return [error, message, result, self._holder.term, self._holder.progress]
+
+
+def main() -> None:
+    connection = socket.socket(fileno=os.dup(0))
+    server = KeyServer(connection, ProcessKeyHolder(SystemEntropy()))
+    error = message = ""
+    try:
+        protect(int(sys.argv[1]))
+    except errors.AspenError as raised:
+        error, message = type(raised).__name__, str(raised)
+    connection.sendall(frames.packed([error, message, None, 0, 0]))
+    if not error:
+        os.dup2(1, 2)  # /dev/null: the log has why a start failed, but a later traceback might quote a key
+        server.serve()
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of the terminal: the daemon says when it ends
+    main()

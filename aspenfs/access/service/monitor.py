@@ -1,0 +1,36 @@
+"""Reports the seal state of this node as metrics and warnings."""
+
+from contextlib import suppress
+
+from aspenfs import errors
+from aspenfs.access.core.seal.state import Seal
+from aspenfs.host.problem import ClusterProblem
+
+
+def figures(seal: Seal) -> dict[str, int]:
+    """Returns the seal metrics, or {} while the state is unreadable. With `unseal=`, `AutoUnseal` supplies
+    `unseal_failed`.
+    """
+    with suppress(errors.Corrupt, errors.Diverged):
+        is_initialized = seal.config is not None
+        return {
+            "initialized": int(is_initialized),
+            "sealed": int(is_initialized and not seal.is_open),
+            "resealing": int(seal.is_resealing),
+            "unseal_failed": 0,
+        }
+    return {}
+
+
+class SecretsMonitor:
+    def __init__(self, seal: Seal) -> None:
+        self._seal = seal
+
+    def warnings(self) -> list[ClusterProblem]:
+        if not figures(self._seal).get("sealed"):
+            return []
+        advice = "run `aspen secrets unseal`; with -o unseal=FILE a node opens them when it is mounted"
+        return [ClusterProblem("the secrets are sealed on this node", advice)]
+
+    def series(self) -> dict[str, float]:
+        return {}

@@ -1,0 +1,49 @@
+"""The control socket's methods for secrets: any request of Vault's API, and the extent of the audit trail."""
+
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.service.audit.trail import AuditTrail
+from aspenfs.control.command import Call, Command
+
+
+def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
+    async def request(call: Call) -> Mapping[str, Any]:
+        """Executes the request given by `operation`, `path`, `data` and `wrap_ttl_s`.
+
+        The caller is authenticated by `token` if there is one, otherwise by its uid and gid.
+        """
+        params = call.params
+        token = params.get("token")
+        caller = CallerCredentials(token or None, call.uid, call.gid, call.pid)
+        try:
+            operation = SecretsOperation(params["operation"])
+        except ValueError:
+            raise errors.InvalidArgument(f"operation: {params['operation']!r} is none") from None
+        response = await core.request(
+            caller,
+            operation,
+            params["path"],
+            params.get("data") or {},
+            wrap_ttl_s=params.get("wrap_ttl_s", 0),
+        )
+        # `asdict` copies each element, and `data` may be a long list.
+        return asdict(replace(response, data=None)) | {"data": response.data}
+
+    return {"secrets.request": Command(request)}
+
+
+def audit_commands(trail: AuditTrail) -> Mapping[str, Command]:
+    async def heads(call: Call) -> Mapping[str, Any]:
+        """Returns `first`, the oldest retained record's number, and `links`: [number, hash] of the newest and
+        the last published record.
+        """
+        known = trail.known()
+        links = [trail.head.link, *([known.link] if known is not None else [])]
+        return {"first": trail.head.first, "links": [[*link] for link in links]}
+
+    return {"audit.heads": Command(heads)}

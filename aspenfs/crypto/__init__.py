@@ -1,0 +1,1 @@
+"""Formats of encrypted files, keys and certificates, without input or output."""

@@ -1,0 +1,121 @@
+"""The header of an age file: stanzas that each wrap the file's key, and a MAC over them."""
+
+import base64
+import binascii
+import hmac
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from aspenfs import errors
+from aspenfs.crypto.age.stream_reader import ByteStreamReader
+
+FILE_KEY_BYTES: Final = 16
+WRAPPED_BYTES: Final = FILE_KEY_BYTES + 16
+HEADER_BYTES_MAX: Final = 1 << 20  # some 600 post-quantum recipients, or 10,000 others
+INTRO: Final = b"age-encryption.org/"
+_VERSION: Final = INTRO + b"v1\n"
+_COLUMNS: Final = 64
+_ARGUMENTS: Final = re.compile(rb"-> [!-~]+( [!-~]+)*\n")
+_BODY: Final = re.compile(rb"[A-Za-z0-9+/]{0,64}\n")
+
+
+class Stanza(NamedTuple):
+    """One recipient's entry in the header. `arguments[0]` is the recipient type, `body` the wrapped
+    file key.
+    """
+
+    arguments: Sequence[str]
+    body: bytes
+
+
+def malformed(cause: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(f"header of an age file: {cause}")
+
+
+def encode_base64(data: bytes) -> str:
+    return base64.b64encode(data).decode().rstrip("=")
+
+
+def decode_base64(text: str, size: int | None = None) -> bytes:
+    """Decodes canonical, unpadded base64. Raises InvalidArgument if it is malformed or, given `size`, of
+    another length.
+    """
+    try:
+        data = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
+    except (binascii.Error, ValueError):
+        raise malformed("what should be base64 is not") from None
+    if encode_base64(data) != text:
+        raise malformed("base64 that nobody writes so")
+    if size is not None and len(data) != size:
+        raise malformed(f"{len(data)} bytes where {size} belong")
+    return data
+
+
+def mac(file_key: bytes, header: bytes) -> bytes:
+    """Returns the header's MAC. `header` includes everything up to and including the three dashes."""
+    return hmac.digest(derive_key(file_key, b"", b"header"), header, "sha256")
+
+
+def derive_key(secret: bytes, salt: bytes, info: bytes) -> bytes:
+    return HKDF(hashes.SHA256(), 32, salt, info).derive(secret)
+
+
+def encode(stanzas: Sequence[Stanza], file_key: bytes) -> bytes:
+    lines = [_VERSION]
+    for stanza in stanzas:
+        lines.append(f"-> {' '.join(stanza.arguments)}\n".encode("ascii"))
+        body = encode_base64(stanza.body).encode()
+        lines += [body[at : at + _COLUMNS] + b"\n" for at in range(0, len(body) + 1, _COLUMNS)]
+    header = b"".join([*lines, b"---"])
+    return header + b" " + encode_base64(mac(file_key, header)).encode() + b"\n"
+
+
+class AgeHeader(NamedTuple):
+    stanzas: Sequence[Stanza]
+    signed: bytes
+    mac: bytes
+
+    def verify(self, file_key: bytes) -> None:
+        if not hmac.compare_digest(mac(file_key, self.signed), self.mac):
+            raise errors.InvalidArgument("header of an age file: its MAC is wrong: it was changed")
+
+
+def read(source: ByteStreamReader) -> AgeHeader:
+    """Parses the header, and leaves `source` at the start of the payload."""
+    if source.peek(len(_VERSION)) != _VERSION:
+        if source.peek(len(INTRO)) == INTRO:
+            raise malformed("a version that this release does not know")
+        raise malformed("this is none")
+    signed, stanzas = bytearray(source.read(len(_VERSION))), []
+    while source.peek(3) != b"---":
+        stanza, lines = _read_stanza(source, HEADER_BYTES_MAX - len(signed))
+        stanzas.append(stanza)
+        signed += lines
+    if not stanzas:
+        raise malformed("it names no recipient")
+    end = source.line(_COLUMNS)
+    if not (end.startswith(b"--- ") and end.endswith(b"\n")):
+        raise malformed("the line of its MAC is damaged")
+    return AgeHeader(stanzas, bytes(signed) + b"---", decode_base64(end[4:-1].decode("latin-1"), 32))
+
+
+def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
+    """Parses one stanza of at most `limit` bytes. Returns it and its raw lines, which the MAC covers."""
+    first = source.line(limit)
+    if not _ARGUMENTS.fullmatch(first):
+        raise malformed("too long" if len(first) == limit else "a line that no recipient begins with")
+    lines = [first]
+    while True:
+        line = source.line(_COLUMNS + 1)
+        limit -= len(line)
+        if not _BODY.fullmatch(line) or limit < len(first):
+            raise malformed("too long" if limit < len(first) else "a line that is not base64, or too long")
+        lines.append(line)
+        if len(line) <= _COLUMNS:
+            break
+    body = decode_base64(b"".join(line[:-1] for line in lines[1:]).decode())
+    return Stanza(first[3:-1].decode().split(" "), body), b"".join(lines)

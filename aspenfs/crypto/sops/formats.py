@@ -1,0 +1,113 @@
+"""Selects the format of a SOPS file by name or file extension, and converts between formats.
+
+A binary file is encrypted as JSON with one value, `data`.
+"""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.crypto.sops import (
+    dotenv_document,
+    flat_metadata,
+    ini_document,
+    json_document,
+    yaml_document,
+    yaml_scalars,
+)
+from aspenfs.crypto.sops.document import METADATA, SopsDocument, tree
+from aspenfs.crypto.sops.values import Value
+from aspenfs.text import decode_text
+
+BINARY: Final = "binary"
+_READERS: Final[Mapping[str, Callable[[str], SopsDocument]]] = {
+    "yaml": yaml_document.read,
+    "json": json_document.read,
+    "dotenv": dotenv_document.read,
+    "ini": ini_document.read,
+    BINARY: json_document.read,
+}
+NAMES: Final = tuple(_READERS)
+_ENDINGS: Final = {".yaml": "yaml", ".yml": "yaml", ".json": "json", ".env": "dotenv", ".ini": "ini"}
+
+
+def of_file(name: str) -> str:
+    """Returns the format for a file name's extension, or binary for an unknown one. Case matters, as in
+    `sops`.
+    """
+    return next((format for ending, format in _ENDINGS.items() if name.endswith(ending)), BINARY)
+
+
+def read_encrypted(format: str, data: bytes) -> SopsDocument:
+    text = decode_text(data).replace("\r\n", "\n")
+    return _READERS[format](text if "\n" in text else text.replace("\r", "\n"))
+
+
+def is_encrypted_as(format: str, data: bytes) -> bool:
+    """Returns whether `data` is a SOPS file in `format`. The JSON wrapper of a binary file does not count."""
+    try:
+        sheet = read_encrypted(format, data)
+        is_binary = data.lstrip().startswith(b"{") and json.loads(data).keys() == {"data", METADATA}
+    except (errors.AspenError, ValueError):
+        return False
+    return sheet.metadata is not None and not is_binary
+
+
+def read_plain(format: str, data: bytes) -> SopsDocument:
+    """Parses a file that is to be encrypted. Raises InvalidArgument if it is malformed or already
+    encrypted.
+    """
+    if format == BINARY:
+        sheet: SopsDocument = json_document.read('{\n\t"data": ""\n}\n')
+        sheet.slots[0].value = data.decode("utf-8", "surrogateescape")
+        return sheet
+    sheet = read_encrypted(format, data)
+    if sheet.metadata is not None:
+        raise errors.InvalidArgument(f"encrypted already: it has the metadata of SOPS ({METADATA})")
+    return sheet
+
+
+def plain(format: str, sheet: SopsDocument, values: Sequence[Value]) -> bytes:
+    if format == BINARY:
+        return _binary(data(sheet, values))
+    return sheet.render(values).encode("utf-8", "surrogateescape")
+
+
+def _binary(found: Mapping[str, Any]) -> bytes:
+    value = found.get("data")
+    if not isinstance(value, str):
+        raise errors.InvalidArgument("not an encrypted binary file: the value `data` is missing")
+    return value.encode("utf-8", "surrogateescape")
+
+
+def data(sheet: SopsDocument, values: Sequence[Value]) -> dict[str, Any]:
+    """Returns `values` as a nested mapping; of a multi-document YAML file, only those of the first
+    document.
+    """
+    first = [at for at, slot in enumerate(sheet.slots) if not slot.document]
+    found = tree([sheet.slots[at] for at in first], [values[at] for at in first])
+    return dict(yaml_document.resolve_merge_keys(found)) if sheet.format == "yaml" else found
+
+
+def write(format: str, found: Any) -> bytes:
+    """Serializes values as a new file in `format`. Raises InvalidArgument if the format cannot represent
+    them.
+    """
+    match format:
+        case "yaml":
+            return yaml_scalars.block(found).encode() if found else b"{}\n"
+        case "json":
+            return (json.dumps(found, indent="\t", ensure_ascii=False) + "\n").encode()
+        case _ if isinstance(found, list):
+            raise errors.InvalidArgument(f"a list has no place in a file of the format {format}")
+        case "binary":
+            return _binary(found)
+    for name, value in found.items():
+        if isinstance(value, Mapping | list) != (format == "ini") or isinstance(value, list):
+            raise errors.InvalidArgument(f"{name}: has no place in a file of the format {format}")
+    if format == "ini":
+        text = ini_document.write(found)
+    else:
+        text = "".join(f"{name}={value}\n" for name, value in flat_metadata.flatten(found))
+    return text.encode("utf-8", "surrogateescape")

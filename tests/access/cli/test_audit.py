@@ -1,0 +1,60 @@
+"""`aspen audit` on the files of a trail, without a daemon. With one: tests/mount/secrets/test_commands.py."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from aspenfs.access.cli import audit
+from aspenfs.access.core.audit.chain import ChainLink
+from aspenfs.console.output import EXIT_INTERRUPTED
+from tests.support.control.calling import REFUSED, Aspen
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> list[Path]:
+    """Two files of three records each."""
+    (tmp_path / "audit").mkdir()
+    link, paths = ChainLink(), [tmp_path / f"audit/{first:016d}.jsonl" for first in (1, 4)]
+    for path in paths:
+        first, link = link.begin_file("noon")
+        second, link = link.add('"uid":33')
+        third, link = link.add('"uid":0')
+        path.write_bytes(first + second + third)
+    return paths
+
+
+@pytest.mark.parametrize("count", [0, 2, 4, 9])
+def test_tail_prints_the_newest_records_of_all_files(tmp_path: Path, files: list[Path], count: int) -> None:
+    lines = "".join(file.read_text() for file in files).splitlines()
+    assert Aspen(tmp_path)(f"audit tail -n {count}").splitlines() == lines[max(0, 6 - count) :]
+
+
+@pytest.mark.parametrize("written_bytes", [0, 20])
+def test_tail_follows_from_an_unfinished_record_into_the_next_file(
+    tmp_path: Path, files: list[Path], written_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = files[1].read_text()
+    files[1].write_text(text[:written_bytes])
+    writes = [(files[1], text), (files[1].with_stem(f"{7:016d}"), "next\n")]
+
+    def write_meanwhile(_: float) -> None:
+        if not writes:
+            raise KeyboardInterrupt
+        Path.write_text(*writes.pop(0))
+
+    monkeypatch.setattr(audit, "time", SimpleNamespace(sleep=write_meanwhile))
+    assert Aspen(tmp_path)("audit tail -f -n 3", EXIT_INTERRUPTED) == f"{files[0].read_text()}{text}next\n"
+
+
+def test_verify_names_the_line_of_a_changed_record(tmp_path: Path, files: list[Path]) -> None:
+    aspen = Aspen(tmp_path)
+    assert aspen(f"audit verify {files[1]}") == "3 records: none was changed, none is missing\n"
+    assert "no daemon answers" in aspen("audit verify")
+    files[1].write_text(files[1].read_text().replace('"uid":33', '"uid":34'))
+    assert f"{files[1]}:2: record 5 was changed" in aspen("audit verify", REFUSED)
+    files[1].write_text("rubbish\n" * 103)
+    assert aspen(f"audit verify {files[1]}", REFUSED).splitlines()[100:] == ["and 3 more"]
+    for file in files:
+        file.unlink()
+    assert "there is no audit trail" in aspen("audit verify", REFUSED)

@@ -1,0 +1,329 @@
+"""Policies: what they allow, which rule counts, and that a fault in their text is named."""
+
+import json
+import re
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from aspenfs import errors
+from aspenfs.access.core.policies.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy
+from aspenfs.access.core.policies.policy_store import PolicyStore
+from aspenfs.access.core.request import CallerIdentity, SecretsOperation
+from tests.support.secrets.engines import bench, run
+
+
+def acl(*texts: str, entity: str = "") -> Acl:
+    return Acl([AclPolicy.parse(f"p{number}", text) for number, text in enumerate(texts)], entity)
+
+
+def rule(path: str, *capabilities: str, **more: Any) -> str:
+    """A policy of one rule."""
+    return json.dumps({"path": {path: {"capabilities": capabilities, **more}}})
+
+
+def test_a_path_without_a_rule_is_refused_and_the_error_names_it() -> None:
+    with pytest.raises(errors.AccessDenied, match="permission denied: no policy allows read on b"):
+        acl(rule("a", "read")).check(SecretsOperation.READ, "b")
+    acl(rule("a", "read")).check(SecretsOperation.READ, "a")
+
+
+def test_root_may_do_everything_and_default_what_concerns_the_own_token() -> None:
+    root = Acl([ROOT_POLICY, AclPolicy.parse("x", rule("a", "deny"))])
+    assert root.capabilities("a") == ["root"]
+    root.check(SecretsOperation.DELETE, "a", sudo=True)
+    default = acl(DEFAULT_TEXT)
+    default.check(SecretsOperation.READ, "auth/token/lookup-self")
+    assert default.capabilities("secret/data/a") == ["deny"]
+
+
+@pytest.mark.parametrize("operation", list(SecretsOperation))
+def test_a_capability_allows_its_operation_alone(operation: SecretsOperation) -> None:
+    for capability in SecretsOperation:
+        assert acl(rule("a", capability.value)).allows(operation, "a") is (capability is operation)
+
+
+def test_sudo_is_asked_for_where_a_path_needs_it() -> None:
+    assert not acl(rule("a", "read")).allows(SecretsOperation.READ, "a", sudo=True)
+    assert acl(rule("a", "read", "sudo")).allows(SecretsOperation.READ, "a", sudo=True)
+
+
+def test_deny_wins_over_what_other_policies_allow_in_any_order() -> None:
+    for texts in (
+        (rule("a/*", "read"), rule("a/*", "deny")),
+        (rule("a/*", "deny"), rule("a/*", "read")),
+        (rule("a/*", "read", "deny"),),
+        (rule("a/*", "read", "sudo", "update"), rule("a/b", "deny")),
+    ):
+        assert acl(*texts).capabilities("a/b") == ["deny"]
+        assert not acl(*texts).allows(SecretsOperation.READ, "a/b")
+
+
+def test_several_policies_are_a_union_for_the_same_path() -> None:
+    both = acl(rule("a", "read"), rule("a", "update", "list"))
+    assert both.capabilities("a") == ["list", "read", "update"]
+
+
+@pytest.mark.parametrize(
+    ("paths", "asked", "counts"),
+    [  # the examples of Vault's documentation of priorities, and their borders
+        (["secret/*", "secret/foo"], "secret/foo", "secret/foo"),
+        (["secret/*", "secret/f*"], "secret/foo", "secret/f*"),
+        (["secret/+/+/foo/*", "secret/*"], "secret/a/b/foo/c", "secret/*"),
+        (["secret/+/+/foo/*", "secret/+/b/foo/*"], "secret/a/b/foo/c", "secret/+/b/foo/*"),
+        (["foo/+/bar", "foo/ba*"], "foo/bar/bar", "foo/ba*"),
+        (["foo/+/bar", "foo/+/ba*"], "foo/x/bar", "foo/+/bar"),
+        (["foo/+", "foo/*"], "foo/x", "foo/+"),
+        (["+/x", "a*"], "a/x", "a*"),
+        (["+/x", "*"], "a/x", "+/x"),
+        (["*"], "anything/at/all", "*"),
+        (["secret/*"], "secret", None),
+        (["secret/+"], "secret/a/b", None),
+        (["secret/+/b"], "secret/b", None),
+        (["a+b/c"], "a+b/c", "a+b/c"),
+        (["a+b/c"], "axb/c", None),
+        (["/secret/a"], "secret/a", "/secret/a"),
+    ],
+)
+def test_the_most_specific_rule_counts(paths: list[str], asked: str, counts: str | None) -> None:
+    for order in (paths, paths[::-1]):
+        policy = acl(*(rule(path, "read" if path == counts else "update") for path in order))
+        assert policy.capabilities(asked) == (["read"] if counts else ["deny"])
+
+
+def _reference(paths: list[str], asked: str) -> str | None:
+    """Vault's priorities, written down as its documentation has them, without regard to speed."""
+    if asked in paths:
+        return asked
+
+    def matches(path: str) -> bool:
+        segments = [
+            "[^/]*" if segment == "+" else re.escape(segment) for segment in path.rstrip("*").split("/")
+        ]
+        return re.fullmatch("/".join(segments) + (".*" if path.endswith("*") else ""), asked) is not None
+
+    def priority(path: str) -> tuple[int, bool, int, int, str]:
+        first = re.search(r"(?:^|(?<=/))\+(?=/|$)|\*$", path)
+        assert first is not None
+        plus = path.split("/").count("+")
+        return first.start(), not path.endswith("*"), -plus, len(path.rstrip("*")), path.rstrip("*")
+
+    found = [path for path in paths if ("*" in path or "+" in path.split("/")) and matches(path)]
+    return max(found, key=priority, default=None)
+
+
+_SEGMENT = st.sampled_from(["a", "ab", "b", "+"])
+_PATH = st.builds(
+    lambda segments, end: "/".join(segments) + end,
+    st.lists(_SEGMENT, min_size=1, max_size=4),
+    st.sampled_from(["", "", "/*", "*"]),
+).filter(lambda path: not path.endswith("+*"))
+
+
+@given(
+    st.lists(_PATH, min_size=1, max_size=8, unique=True),
+    st.lists(st.sampled_from(["a", "ab", "b", "abc", ""]), min_size=1, max_size=5),
+)
+def test_any_set_of_rules_has_vaults_priorities(paths: list[str], segments: list[str]) -> None:
+    asked = "/".join(segments).strip("/") or "a"
+    counts = _reference(paths, asked)
+    policy = acl(*(rule(path, "read" if path == counts else "update") for path in paths))
+    assert policy.capabilities(asked) == (["read"] if counts else ["deny"])
+
+
+def test_a_directory_is_listed_with_and_without_its_slash() -> None:
+    for path in ("a/b", "a/b/", "a/b/*", "a/+", "a/+/", "a/*"):
+        for asked in ("a/b", "a/b/"):
+            assert acl(rule(path, "list")).allows(SecretsOperation.LIST, asked), (path, asked)
+    assert not acl(rule("a/*", "list"), rule("a/b/*", "deny")).allows(SecretsOperation.LIST, "a/b")
+    assert not acl(rule("a/*", "list"), rule("a/b", "deny")).allows(SecretsOperation.LIST, "a/b/")
+
+
+def test_parameters_are_allowed_denied_and_required() -> None:
+    def allows(data: dict[str, object], **more: Any) -> bool:
+        return acl(rule("a", "update", **more)).allows(SecretsOperation.UPDATE, "a", data)
+
+    allowed = {"allowed_parameters": {"Size": ["1", 2, "big*"], "any": []}}
+    assert allows({"size": 1, "ANY": "x"}, **allowed)
+    assert allows({"size": "bigger"}, **allowed)
+    assert not allows({"size": 3}, **allowed)
+    assert not allows({"other": 1}, **allowed)
+    assert allows({"other": 1, "size": 2}, allowed_parameters={"*": [], "size": [2]})
+    assert not allows({"other": 1, "size": 3}, allowed_parameters={"*": [], "size": [2]})
+
+    denied = {"denied_parameters": {"mode": ["*root*", True]}}
+    assert allows({"mode": "user", "x": 1}, **denied)
+    assert not allows({"mode": "my root"}, **denied)
+    assert not allows({"MODE": "true"}, **denied)
+    assert not allows({"mode": "root", "MODE": "user"}, **denied)
+    assert not allows({"x": 1}, denied_parameters={"*": []})
+    assert allows({}, denied_parameters={"*": []})
+
+    assert not allows({"x": 1}, required_parameters=["Owner"])
+    assert allows({"owner": ""}, required_parameters=["Owner"])
+
+
+def test_a_wrapping_ttl_is_demanded_within_its_limits() -> None:
+    policy = acl(rule("a", "read", min_wrapping_ttl="1m", max_wrapping_ttl=90))
+    possible = [
+        ttl for ttl in (0, 59, 60, 90, 91) if policy.allows(SecretsOperation.READ, "a", wrap_ttl_s=ttl)
+    ]
+    assert possible == [60, 90]
+
+
+def test_a_template_is_the_entity_and_never_more_than_its_name() -> None:
+    text = rule("home/{{identity.entity.name}}/*", "read")
+    assert acl(text, entity="ann").allows(SecretsOperation.READ, "home/ann/x")
+    assert not acl(text, entity="ann").allows(SecretsOperation.READ, "home/bob/x")
+    for entity in ("", "+", "*", "ann/x"):
+        assert acl(text, entity=entity).capabilities("home/ann/x/y") == ["deny"]
+
+
+def test_the_older_words_are_understood() -> None:
+    assert acl('path "a" { policy = "write" }').capabilities("a") == [
+        "create",
+        "delete",
+        "list",
+        "read",
+        "update",
+    ]
+    assert acl('path "a" { policy = "read" }').capabilities("a") == ["list", "read"]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (
+            'path "a" {\n  capabilities = ["raed"]\n}',
+            "policy p0: line 2: raed is no capability; possible are create",
+        ),
+        (
+            'path "a" {\n\n  capabilitys = ["read"]\n}',
+            "line 3: capabilitys is unknown; possible are capabilities",
+        ),
+        ('paths "a" {}', "line 1: paths is unknown"),
+        (
+            'path "a" {\n capabilities = ["read"]\n capabilities = ["list"]\n}',
+            "line 3: capabilities stands here a second",
+        ),
+        ('path "a" { capabilities = [1] }', "line 1: capabilities needs a list of texts"),
+        ('path "a" { policy = "wirte" }', "line 1: policy can be deny, read, write, sudo"),
+        ('path "a/*/b" {}', "a/*/b: * stands at the end only"),
+        ('path "a/+*" {}', "a/+*: +* is not possible"),
+        ('path "" {}', "line 1: the path is empty"),
+        ('path "a\u200bb" {}', "invisible character, U+200B"),
+        ('path "{{identity.entity.nam}}" {}', "{{identity.entity.nam}} is unknown"),
+        ('path "{{identity" {}', "a {{ without }}"),
+        ('path "a" { min_wrapping_ttl = "x" }', "line 1: min_wrapping_ttl: 'x' is not a duration"),
+        ('path "a" { min_wrapping_ttl = 9\n max_wrapping_ttl = 8 }', "max_wrapping_ttl is less"),
+        ('path "a" { allowed_parameters = { b = "c" } }', "line 1: b needs a list of values"),
+        ('path "a" { control_group = {} }', "control_group is unknown"),
+        ('path = "a"', "path needs a block"),
+        ('{"path": {"a": 1}}', "a needs a block"),
+    ],
+)
+def test_what_is_not_understood_is_refused_with_its_line(text: str, message: str) -> None:
+    with pytest.raises(errors.InvalidArgument) as caught:
+        acl(text)
+    assert message in str(caught.value)
+
+
+def test_json_may_hold_rules_in_lists_as_programs_write_them() -> None:
+    text = '{"path": [{"a": [{"capabilities": ["read"]}]}, {"a": {"capabilities": ["list"]}}]}'
+    assert acl(text).capabilities("a") == ["list", "read"]
+
+
+def limited(word: str, values: str, more: str = "") -> Acl:
+    return Acl(
+        [
+            AclPolicy.parse(
+                "p", f'path "a" {{ capabilities = ["update"], {word} = {{ n = {values} }} {more} }}'
+            )
+        ]
+    )
+
+
+@pytest.mark.parametrize(
+    ("values", "refused", "passed"),
+    [
+        (
+            '["admin"]',
+            [["admin"], "admin,web", "web, admin", ["web", " admin"], "Admin", ["web,ADMIN"], [["admin"]]],
+            ["web", ["web", "admins"], [], "", None, {"admin": 1}],
+        ),
+        ('["ad*"]', [["web", "admin"], "web,admin"], [["bad"]]),
+        ("[1]", [1, "1", "01", 1.0, [2, 1], "2,1", "1s"], [10, True, "x"]),
+        ("[true]", [True, "true", "T", "yes", 1, "1"], [False, "no", 2]),
+        ("[false]", [False, "0", 0, "", "off"], [True, "x"]),
+        ('["1h"]', ["1h", "60m", 3600, "3600", 3600.5], ["2h", 60]),
+        ('[{ a = "b" }]', [{"a": "b"}, [{"a": "b"}]], [{"a": "c"}, "b"]),
+    ],
+)
+def test_a_denied_value_is_denied_in_every_spelling(values: str, refused: list, passed: list) -> None:
+    rights = limited("denied_parameters", values)
+    assert [
+        value for value in refused + passed if rights.allows(SecretsOperation.UPDATE, "a", {"n": value})
+    ] == passed
+
+
+@pytest.mark.parametrize(
+    ("values", "refused", "passed"),
+    [
+        (
+            '["web", "db"]',
+            [["web", "admin"], "web,admin", "Web", {"web": 1}, None, "", ","],
+            [["web"], ["db", "web"], "web, db", []],
+        ),
+        ('["web-*"]', ["web-1,admin", ["web-1,admin"]], ["web-1,web-2", ["web-1"]]),
+        ('["*web*"]', [["web", "admin"]], [["a-web"]]),
+        ('["a, *"]', ["a, b, c"], ["a, b"]),
+        ('[["a", "b"]]', ["a", ["a", "b", "c"]], [["a", "b"]]),
+        ("[1, 2]", [[1, 3], True], [[1, 2], "1,2", 2]),
+        ('[{ a = "b" }]', [{"a": "b", "c": "d"}], [{"a": "b"}]),
+    ],
+)
+def test_a_list_is_allowed_if_each_of_its_items_is(values: str, refused: list, passed: list) -> None:
+    rights = limited("allowed_parameters", values)
+    assert [
+        value for value in refused + passed if rights.allows(SecretsOperation.UPDATE, "a", {"n": value})
+    ] == passed
+
+
+def test_an_empty_value_does_not_stand_in_for_a_required_one() -> None:
+    rights = limited("allowed_parameters", '["1h"]', 'required_parameters = ["n"]')
+    assert [
+        value for value in ("", [], None, "1h") if rights.allows(SecretsOperation.UPDATE, "a", {"n": value})
+    ] == ["1h"]
+    assert rights.allows(SecretsOperation.UPDATE, "a", None)
+    assert not limited("denied_parameters", '["x"]', 'required_parameters = ["n"]').allows(
+        SecretsOperation.UPDATE, "a", {"n": None}
+    )
+
+
+BARE_CR = (
+    '# the team\rpath "a" { capabilities = ["read"] } // all of it\rpath "b" { capabilities = ["read"] }\r'
+)
+
+
+def test_a_bare_cr_ends_a_comment_and_a_line() -> None:
+    assert [rule.path for rule in AclPolicy.parse("p", BARE_CR).rules] == ["a", "b"]
+    with pytest.raises(errors.InvalidArgument, match="line 5"):
+        AclPolicy.parse("p", BARE_CR + "\r\nwrong = 1")
+
+
+def test_a_policy_that_older_members_would_misread_waits_for_them() -> None:
+    async def main() -> None:
+        storage = bench().storage
+        policies = PolicyStore(storage, lambda: False)
+        for text in (BARE_CR, 'path "a" { allowed_parameters = { n = [{ a = 1 }] } }'):
+            with pytest.raises(errors.InvalidArgument, match="upgrade all members"):
+                await policies.write("p", text)
+        await policies.write("p", BARE_CR.replace("\r", "\r\n"))
+        await storage.commit({"policy/old": b'# one\rcomment!\npath "a" { capabilities = ["read"] }'})
+        assert (await policies.acl(CallerIdentity(name="", policies=["old"]))).allows(
+            SecretsOperation.READ, "a"
+        )
+
+    run(main)

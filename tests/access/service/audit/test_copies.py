@@ -1,0 +1,53 @@
+"""Further audit devices: files that get a copy of each record."""
+
+import json
+import tempfile
+from pathlib import Path
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.access.service.audit.copies import copy_records
+from tests.access.service.audit.place import Place
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
+from tests.support.waiting import until
+
+
+def device(path):
+    return {"type": "file", "options": {"file_path": str(path)}}
+
+
+@pytest.fixture
+def logs():
+    with (
+        tempfile.NamedTemporaryFile(dir="/tmp", suffix=".log") as one,
+        tempfile.NamedTemporaryFile(dir="/tmp", suffix=".log") as other,
+    ):
+        yield Path(one.name), Path(other.name)
+
+
+@in_trio
+async def test_a_device_gets_the_records_and_no_other_file_is_changed(tmp_path, logs):
+    secrets, place, (copy, foreign) = await Secrets().init(), Place(tmp_path / "audit"), logs
+    trail = secrets.core.audit = place.open()
+    foreign.write_text("another program's")
+    for path in (tmp_path / "a.log", copy.with_suffix(".sh"), f"/var/log/../..{copy}", "stdout"):
+        with pytest.raises(errors.InvalidArgument, match="file_path"):
+            await secrets("update", "sys/audit/copy", device(path))
+    await secrets("update", "sys/audit/copy", device(copy))
+    await secrets("update", "sys/audit/foreign", device(foreign))
+    assert (await secrets("read", "sys/audit")).data.keys() == {"file/", "copy/", "foreign/"}
+    hashed = (await secrets("update", "sys/audit-hash/copy", {"input": "sys/audit"})).data["hash"]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trail.run)
+        nursery.start_soon(copy_records, secrets.core, trail.batches, trail.copy_problems)
+        await until(lambda: trail.copy_problems.keys() == {"foreign"})
+        copied = [json.loads(line) for line in copy.read_text().splitlines()]
+        assert copied == place.records()[1:]
+        assert copied[-2]["path"] == hashed
+        await secrets("delete", "sys/audit/foreign")
+        await until(lambda: not trail.copy_problems)
+        nursery.cancel_scope.cancel()
+    assert foreign.read_text() == "another program's"

@@ -1,0 +1,23 @@
+"""Keys and files with a valid form and an impossible content."""
+
+from typing import Any
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.crypto.age import bech32, file, hybrid, keys, scrypt
+from tests.support.secrets.sops_sealing import IDENTITIES
+
+
+@pytest.mark.parametrize(
+    ("call", "cause"),
+    [
+        (lambda: keys.identity(bech32.encode("age-secret-key-new-", bytes(32)).upper()), "does not know"),
+        (lambda: hybrid.HybridRecipient(b"\xff" * 1216), "is no key"),
+        (lambda: scrypt.ScryptRecipient(""), "empty passphrase"),
+        (lambda: list(file.decrypt([b"age-encryption.org/v1\n--- A\n"], IDENTITIES)), "no recipient"),
+    ],
+)
+def test_the_error_names_the_cause(call: Any, cause: str) -> None:
+    with pytest.raises(errors.AspenError, match=cause):
+        call()
