@@ -28,7 +28,7 @@ from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import SUFFIX
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.kv.tree import attributes, listing, paths
+from aspenfs.features.kv.tree import attributes, listing
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.host.system import SystemClock, SystemEntropy
@@ -38,6 +38,7 @@ from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.state import State
 from aspenfs.vfs.tree import Attr
+from aspenfs.vfs.values import paths
 
 NO_OWNER: Final = -1  # as chown(2) takes it
 # The rows that each tree is read from.

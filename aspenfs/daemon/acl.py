@@ -7,7 +7,7 @@ before it mounts:
 
     mount.acl   nil   ->   whether the row exists, or is about to be written
 
-ACLs themselves are in `features/files/core/acl.py`. The node's own record of the option is in
+ACLs themselves are in `vfs/acl.py`. The node's own record of the option is in
 `last_mount.py`.
 """
 

@@ -77,7 +77,7 @@ class Trees:
 
     def _decoders(self) -> Sequence[EventDecoder]:
         late = [record.name for record in records()[len(self._parts) :] if record.events is not None]
-        assert not late, f"{late[0]} has events, so it must come before status in the list of features"
+        assert not late, f"{late[0]} has events, so it must come before aspenfs.features.events in MODULES"
         return [record.events(*rest) for record, *rest in self._parts if record.events is not None]
 
     # --- what the features contribute ---

@@ -17,10 +17,10 @@ import trio
 from aspenfs import errors
 from aspenfs.control import server
 from aspenfs.daemon.mount_options import MountOptions
-from aspenfs.features.files.core import acl
 from aspenfs.host.local_user import LocalUser, MountView
 from aspenfs.host.paths import StateDirectory, users_socket
 from aspenfs.seams import Succession
+from aspenfs.vfs import acl
 
 log = logging.getLogger(__name__)
 

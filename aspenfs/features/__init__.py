@@ -23,6 +23,7 @@ MODULES: Final = (
     "aspenfs.features.snapshots.feature",
     "aspenfs.features.client_mounts.feature",
     "aspenfs.features.topics.feature",
+    "aspenfs.features.events",
     "aspenfs.features.cluster_status.feature",
     "aspenfs.features.hooks.feature",
     "aspenfs.features.etcd.feature",

@@ -73,7 +73,7 @@ class Feature:
     `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
     `monitor`: warnings, and metrics with labels. `metric_prefix`: begins their names, in place of `name`.
-    `events`: turns changes of its rows into events; the feature must come before `status` in the list.
+    `events`: turns changes of its rows into events; the feature must come before "events" in the list.
     """
 
     name: str

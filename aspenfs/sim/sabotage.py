@@ -27,12 +27,12 @@ from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
 from aspenfs.features.files.core.delegations.manager import Delegations, InflightInodes
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
 from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL, Recalls
-from aspenfs.features.files.core.locks import changes as lock_changes
-from aspenfs.features.files.core.locks import holder as lock_holder
-from aspenfs.features.files.core.locks.delegations import LockDelegations
-from aspenfs.features.files.core.locks.ports import DONE
-from aspenfs.features.files.core.locks.tables import LockTables
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
+from aspenfs.file_locks import changes as lock_changes
+from aspenfs.file_locks import holder as lock_holder
+from aspenfs.file_locks.delegations import LockDelegations
+from aspenfs.file_locks.ports import DONE
+from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import READ_LEASE_MS
 from aspenfs.sim import machine
 from aspenfs.sim.faults import FaultMix

@@ -4,7 +4,7 @@ A table is an immutable tuple of `Lock`s. flock(2) and fcntl(2) locks never conf
 Linux. A request that has to wait is in the table with a ticket. It is granted when neither a held lock nor an
 earlier request conflicts with it, so no request starves. But a request that waits for a lock does not keep
 that lock's owner from widening or strengthening it. Storing tables is in
-`features/files/core/locks/manager.py`.
+`file_locks/manager.py`.
 """
 
 from collections.abc import Iterable, Sequence

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.files.core import acl
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.vfs import acl
 from aspenfs.vfs.tree import SetAttr, Usage
 from tests.coherence.holding import workers
 from tests.support.coherence.hosts import Hosts, run, together

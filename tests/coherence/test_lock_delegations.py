@@ -7,11 +7,11 @@ import pytest
 import trio
 
 from aspenfs import errors, limits
+from aspenfs.features.cluster_status.service.lock_status import LockStatus
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.locks.manager import Locks
-from aspenfs.features.files.core.locks.ports import RECALL_LOCKS
-from aspenfs.features.files.service.lock_status import LockStatus
 from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.file_locks.manager import Locks
+from aspenfs.file_locks.ports import RECALL_LOCKS
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from tests.support.coherence.hosts import POLL_S, run, together
 from tests.support.coherence.locks import (

@@ -9,8 +9,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.locks import rows as lock_rows
 from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.file_locks import rows as lock_rows
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import put
 from aspenfs.vfs.lock_table import Lock

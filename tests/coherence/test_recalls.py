@@ -9,7 +9,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL
-from aspenfs.features.files.core.locks.ports import FAILED
+from aspenfs.file_locks.ports import FAILED
 from tests.coherence.holding import QUIET_S, Worker, workers
 from tests.support.coherence.hosts import Hosts, run, together
 

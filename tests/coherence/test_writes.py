@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.files.core import acl
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.limits import FILE_BYTES_MAX, MIB
+from aspenfs.vfs import acl
 from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.support.coherence.hosts import Host, Hosts, run, together
 from tests.support.files.volumes import CALLER

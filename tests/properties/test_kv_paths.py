@@ -4,7 +4,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.paths import (
+from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
+from aspenfs.vfs.values.paths import (
     VALUE_NAME,
     child,
     escape,
@@ -16,7 +17,6 @@ from aspenfs.features.kv.tree.paths import (
     place_of,
     unescape,
 )
-from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from tests.properties.kv_keys import keys
 from tests.support.sizes import sized
 

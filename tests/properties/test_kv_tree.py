@@ -5,9 +5,9 @@ import stat
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aspenfs.features.kv.tree.paths import key_of, path_of
 from aspenfs.limits import KEY_BYTES_MAX
 from aspenfs.state_machine.types import delete, put
+from aspenfs.vfs.values.paths import key_of, path_of
 from tests.properties.kv_keys import keys
 from tests.support.sizes import sized
 from tests.support.trees.subject import KVSetup, Mounted, run

@@ -17,13 +17,14 @@ HOOKS_FILE: Final = "/etc/aspenfs/hooks.toml"  # says what hooks may do on this 
 
 
 def _make_service(resources: Resources) -> HookService:
+    from aspenfs.events.core.stream import EventStream
     from aspenfs.features.cluster_status.tree.tree import ClusterTree
     from aspenfs.features.hooks.core.registry import HookRegistry
     from aspenfs.features.hooks.service.service import HookService
     from aspenfs.features.hooks.tree.files import HookFiles
 
     cluster = resources.part(ClusterTree)
-    registry = HookRegistry(resources.store, cluster.stream)
+    registry = HookRegistry(resources.store, resources.part(EventStream))
     files = HookFiles(registry, resources.clock.time_ns, resources.uid, resources.gid, cluster.mount)
     cluster.attach(b"hooks", files)
     return HookService(resources, registry)
@@ -43,7 +44,7 @@ def _monitor(resources: Resources, hooks: HookService) -> Monitor:
 
 FEATURE: Final = Feature(
     name="hooks",
-    requires=("access", "secrets", "topics", "cluster_status"),
+    requires=("access", "secrets", "topics", "events", "cluster_status"),
     options=(MountOption("hooks", default=HOOKS_FILE),),
     make_service=_make_service,
     commands={

@@ -47,7 +47,7 @@ def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
 
 FEATURE: Final = Feature(
     name="secrets",
-    requires=("kv", "access"),
+    requires=("access",),
     make=_make,
     events=_events,
     commands={

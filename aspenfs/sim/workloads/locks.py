@@ -16,7 +16,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.cluster.raft.types import Entry
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.locks import rows as lock_rows
+from aspenfs.file_locks import rows as lock_rows
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams

@@ -15,7 +15,8 @@ from aspenfs.access.core.router import Authorizer
 from aspenfs.events.core import kv_events
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.stream import EventStream
-from aspenfs.features.cluster_status.web import events, metrics
+from aspenfs.events.web import events
+from aspenfs.features.cluster_status.web import metrics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.web import api
 from aspenfs.state_machine.types import put

@@ -26,9 +26,9 @@ from aspenfs.features.client_mounts.core import credentials, protocol
 from aspenfs.features.client_mounts.core.protocol import Notice, Reference
 from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
 from aspenfs.features.client_mounts.service.session import DRAFTS_MAX, HANDLES_MAX, LOCKS_MAX
-from aspenfs.features.files.core import acl
 from aspenfs.features.secrets.tree.kv import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
+from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import END_MAX
 from tests.mount.clients.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.support.mount import forking

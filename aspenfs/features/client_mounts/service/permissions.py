@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.features.files.core import acl
+from aspenfs.vfs import acl
 from aspenfs.vfs.permissions import SET_IDS, check_setattr
 from aspenfs.vfs.tree import Attr, SetAttr, Tree
 

@@ -1,1 +1,1 @@
-"""The background tasks and control methods of the event stream."""
+"""Collects the file locks of all nodes, for `cluster/locks`."""

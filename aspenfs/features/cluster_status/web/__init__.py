@@ -1,1 +1,1 @@
-"""The stream of events over HTTP."""
+"""The metrics over HTTP."""

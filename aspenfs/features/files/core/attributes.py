@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core import acl
 from aspenfs.features.files.core.layout import (
     ATIME,
     CTIME,
@@ -43,6 +42,7 @@ from aspenfs.state_machine.types import (
     prefix_end,
     put,
 )
+from aspenfs.vfs import acl
 
 NAMESPACES: Final = (b"user.", b"trusted.", b"security.")
 PERMISSIONS: Final = 0o7777

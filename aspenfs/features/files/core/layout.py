@@ -8,8 +8,8 @@
     f/h <id> <host>     hold      the host uses this orphan; attached to the lease of its session
     f/s <host>          session   the host has files/ mounted; the revision up to which it has
                                   acknowledged orphans, i64
-    f/l <id> <host>     locks     the host's held and requested locks on this file (`locks/rows.py`)
-    f/k <host>          kept      the host keeps its locks outside the store (`locks/rows.py`)
+    f/l <id> <host>     locks     the host's held and requested locks on this file (`file_locks/rows.py`)
+    f/k <host>          kept      the host keeps its locks outside the store (`file_locks/rows.py`)
     f/g <number>        grant     the holder of the inodes with this delegation id (`delegations/grants.py`)
     f/w <host>          writer    how much of the node's work is committed (`speculative/writers.py`)
     f/b digest          chunk     its reference count (`chunks/core/rows.py`)
@@ -30,13 +30,13 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.core.rows import EXTENT_CHUNK as EXTENT_CHUNK
 from aspenfs.chunks.core.rows import EXTENT_PREFIX as EXTENT_PREFIX
 from aspenfs.chunks.core.rows import I64 as I64
-from aspenfs.features.files.core.locks.keys import KEPT_LOCKS_PREFIX as KEPT_LOCKS_PREFIX
-from aspenfs.features.files.core.locks.keys import LOCK_PREFIX as LOCK_PREFIX
-from aspenfs.features.files.core.locks.keys import SESSION_PREFIX as SESSION_PREFIX
-from aspenfs.features.files.core.locks.keys import kept_locks_key as kept_locks_key
-from aspenfs.features.files.core.locks.keys import lock_key as lock_key
-from aspenfs.features.files.core.locks.keys import lock_prefix as lock_prefix
-from aspenfs.features.files.core.locks.keys import session_key as session_key
+from aspenfs.file_locks.keys import KEPT_LOCKS_PREFIX as KEPT_LOCKS_PREFIX
+from aspenfs.file_locks.keys import LOCK_PREFIX as LOCK_PREFIX
+from aspenfs.file_locks.keys import SESSION_PREFIX as SESSION_PREFIX
+from aspenfs.file_locks.keys import kept_locks_key as kept_locks_key
+from aspenfs.file_locks.keys import lock_key as lock_key
+from aspenfs.file_locks.keys import lock_prefix as lock_prefix
+from aspenfs.file_locks.keys import session_key as session_key
 
 ROOT: Final = 1
 FIRST_ID: Final = 16  # ids below are reserved

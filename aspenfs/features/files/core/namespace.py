@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.chunks.core.references import References
-from aspenfs.features.files.core import acl
 from aspenfs.features.files.core.content import FileContent
 from aspenfs.features.files.core.delegations import ids
 from aspenfs.features.files.core.layout import (
@@ -68,6 +67,7 @@ from aspenfs.state_machine.types import (
     put,
     range_empty,
 )
+from aspenfs.vfs import acl
 
 SYMLINK: Final = stat.S_IFLNK >> 12
 

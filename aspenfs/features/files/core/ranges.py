@@ -29,9 +29,9 @@ from aspenfs.features.files.core.layout import (
     inode_key,
     slice_extent,
 )
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import NEW_CHUNKS_MAX, FileWriter, WritePiece
+from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import CHUNK_BYTES_MAX, COPY_BYTES_MAX, FILE_BYTES_MAX
 from aspenfs.state_machine.types import Operation, add, merge, patch
 

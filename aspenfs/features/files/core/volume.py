@@ -17,9 +17,9 @@ from aspenfs.chunks.core.backends import LocalChunks, Replicas
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks, no_pause
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations.manager import Delegations
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.accounting import QuotaAccounting
 from aspenfs.features.files.core.quotas.rows import NO_CHARGES, Charges
+from aspenfs.file_locks.ports import Fence
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (

@@ -20,8 +20,8 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.writer import FileWriter, WritePiece
+from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import CHUNK_BYTES_MAX, CHUNK_SEGMENT_BYTES, FILE_BYTES_MAX, KIB, WAL_SEGMENT_BYTES
 from aspenfs.vfs.tasks import Tasks
 

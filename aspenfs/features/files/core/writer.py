@@ -30,9 +30,9 @@ from aspenfs.features.files.core.layout import (
     inode_key,
     unpack_inode,
 )
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.quotas.rows import growth_charges
 from aspenfs.features.files.core.volume import Volume
+from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import (
     CHUNK_BYTES_MAX,
     FILE_BYTES_MAX,

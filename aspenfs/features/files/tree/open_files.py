@@ -13,8 +13,6 @@ from aspenfs.chunks.core.backends import ObjectTier
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.attributes import AttributeOperations, GroupMembership, without_set_ids
 from aspenfs.features.files.core.content import EXTENTS_A_STEP, FileContent
-from aspenfs.features.files.core.locks.manager import Locks
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.namespace import Namespace
 from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.ranges import FileRanges
@@ -23,6 +21,8 @@ from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import InodeStats
 from aspenfs.features.files.tree.quota import check_quota
 from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
+from aspenfs.file_locks.manager import Locks
+from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import FILE_BYTES_MAX, INLINE_WRITE_BYTES_MAX
 from aspenfs.lru import Lru
 from aspenfs.vfs.mount import Mount

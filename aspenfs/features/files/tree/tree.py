@@ -17,7 +17,6 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.attributes import AttributeOperations
 from aspenfs.features.files.core.content import FileContent
-from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode
 from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.quotas.manager import Quotas
@@ -30,6 +29,7 @@ from aspenfs.features.files.tree.open_files import OpenFiles, closes_later
 from aspenfs.features.files.tree.quota import within_quota
 from aspenfs.features.files.tree.removers import Removers
 from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
+from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event, Record

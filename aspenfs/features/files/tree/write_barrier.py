@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, scopes
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.files.core.replay import KEPT_BYTES_MAX, WriteReplay
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.write_buffer import WriteBuffer
 from aspenfs.features.files.core.writer import FileWriter
+from aspenfs.file_locks.ports import Fence
 from aspenfs.limits import LOST_INODES_MAX
 from aspenfs.state_machine.speculative.writes import EpochEnd
 from aspenfs.vfs.mount import Mount

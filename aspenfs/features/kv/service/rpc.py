@@ -18,8 +18,8 @@ from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
 from aspenfs.control.protocol import NUMBER_MAX
-from aspenfs.features.files.core.locks.keys import SESSION_PREFIX
 from aspenfs.features.kv.tree.attributes import stamp
+from aspenfs.file_locks.keys import SESSION_PREFIX
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,

@@ -12,7 +12,6 @@ from aspenfs.features.kv.service.user_leases import require_own
 from aspenfs.features.kv.tree.attributes import DIRECTORY_MODE, FILE_MODE
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, no_directory
-from aspenfs.features.kv.tree.paths import is_continuation, levels
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
 from aspenfs.host.local_user import LocalUser
 from aspenfs.limits import MIB
@@ -20,6 +19,7 @@ from aspenfs.state_machine import txn, types
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import EQUAL, Compare, Operation, Record
 from aspenfs.vfs.tree import NumberedCaller
+from aspenfs.vfs.values.paths import is_continuation, levels
 
 READ_BYTES_MAX: Final = 8 * MIB  # of the values that one transaction names, in all
 LEVELS_MAX: Final = 2_048  # of the paths of all its keys; each is a lookup

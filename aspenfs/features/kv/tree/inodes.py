@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from aspenfs.features.kv.tree.attributes import OPENED, file_ownership, is_symlink
-from aspenfs.features.kv.tree.paths import name_bytes_min
 from aspenfs.host.local_user import Ownership
 from aspenfs.state_machine.types import Attributes, Record
+from aspenfs.vfs.values.paths import name_bytes_min
 
 ROOT = 1
 COUNTED = 1 << 47  # numbers from the local counter lie above this

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from aspenfs.features.kv.tree.attributes import is_symlink
 from aspenfs.features.kv.tree.inodes import FileInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.features.kv.tree.paths import VALUE_NAME, levels, place_of
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.vfs.tree import Invalidation
+from aspenfs.vfs.values.paths import VALUE_NAME, levels, place_of
 
 
 def invalidations(space: KeySpace, event: Event) -> Iterator[Invalidation]:

@@ -28,7 +28,6 @@ from aspenfs.features.kv.tree.attributes import (
 )
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
-from aspenfs.features.kv.tree.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
 from aspenfs.features.kv.tree.recent_edits import RecentEdits
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.seams import Clock
@@ -51,6 +50,7 @@ from aspenfs.state_machine.types import (
 )
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller
+from aspenfs.vfs.values.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
 
 MARKERS: Final = b"d/"
 SKIP_STEPS: Final = 8  # items read past before a seek: cheaper for a directory of few keys

@@ -10,7 +10,10 @@ from collections.abc import Iterator
 
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, components
-from aspenfs.features.kv.tree.paths import (
+from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import Record
+from aspenfs.vfs.values.paths import (
     CONTINUED,
     PIECE_BYTES,
     PIECE_RAW_BYTES_MIN,
@@ -20,9 +23,6 @@ from aspenfs.features.kv.tree.paths import (
     first_piece,
     is_continuation,
 )
-from aspenfs.limits import NAME_BYTES_MAX
-from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.types import Record
 
 Position = tuple[bytes, int]  # component and one of:
 _VALUE, _WHOLE, _CONTINUED = -1, 0, 1

@@ -1,5 +1,5 @@
 """flock(2) and fcntl(2) locks on the files of `kv/`, which all hosts see.
-`features/files/core/locks/manager.py` stores them.
+`file_locks/manager.py` stores them.
 
 A lock belongs to the key's creation number, which is the same on all hosts. So replacing a key by a rename
 leaves the locks on the old key, as in any file system. A key that is itself renamed while locked keeps its
@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks.manager import Locks
-from aspenfs.features.files.core.locks.ports import Fence
 from aspenfs.features.kv.tree.inodes import FileInode
+from aspenfs.file_locks.manager import Locks
+from aspenfs.file_locks.ports import Fence
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock

@@ -15,7 +15,6 @@ from aspenfs.features.kv.tree.key_space import (
     no_directory,
     together,
 )
-from aspenfs.features.kv.tree.paths import VALUE_NAME, is_continuation
 from aspenfs.limits import SYMLINK_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.merge import changed_attributes
@@ -33,6 +32,7 @@ from aspenfs.state_machine.types import (
     range_empty,
 )
 from aspenfs.vfs.tree import Caller
+from aspenfs.vfs.values.paths import VALUE_NAME, is_continuation
 
 Resolved = tuple[FileInode, Record] | DirectoryInode
 

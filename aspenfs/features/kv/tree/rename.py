@@ -22,7 +22,6 @@ from aspenfs.features.kv.tree.key_space import (
     together,
 )
 from aspenfs.features.kv.tree.namespace import Resolved, nothing_in, resolve
-from aspenfs.features.kv.tree.paths import is_continuation, levels, place_of
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
@@ -40,6 +39,7 @@ from aspenfs.state_machine.types import (
     range_empty,
 )
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
+from aspenfs.vfs.values.paths import is_continuation, levels, place_of
 
 RENAME_KEYS_MAX: Final = 58  # each takes up to two compares and two operations
 

@@ -16,10 +16,10 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.features.kv.tree.paths import levels, place_of
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
+from aspenfs.vfs.values.paths import levels, place_of
 
 CHANGES_MAX: Final = 10_000  # of directories' modes and owners, remembered to judge older versions of keys
 _WITNESSES_MAX: Final = 16  # keys that are read to prove the age of a directory

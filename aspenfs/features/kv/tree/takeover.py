@@ -11,11 +11,11 @@ from contextlib import suppress
 from aspenfs import errors
 from aspenfs.features.kv.tree.inodes import Description, FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace
-from aspenfs.features.kv.tree.paths import levels
 from aspenfs.features.kv.tree.rename import follow_renames
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
+from aspenfs.vfs.values.paths import levels
 
 
 def adopt(

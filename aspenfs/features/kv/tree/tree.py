@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.invalidations import invalidations
@@ -22,9 +21,9 @@ from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.open_file import KVFile, create_now, edit, truncate
-from aspenfs.features.kv.tree.paths import levels
 from aspenfs.features.kv.tree.rename import follow_renames, rename
 from aspenfs.features.kv.tree.rights import KeyRights
+from aspenfs.file_locks.manager import Locks
 from aspenfs.host.local_user import MountView
 from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.seams import Clock
@@ -47,6 +46,7 @@ from aspenfs.vfs.tree import (
     request_of,
 )
 from aspenfs.vfs.values.files import O_DRAFT
+from aspenfs.vfs.values.paths import levels
 
 
 class KVTree(Tree):

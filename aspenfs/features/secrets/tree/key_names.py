@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from aspenfs import errors
-from aspenfs.features.kv.tree import paths
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.vfs.values import paths
 
 
 def as_text(raw: bytes) -> str:

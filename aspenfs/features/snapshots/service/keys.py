@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.features.kv.tree import paths
 from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME, OPENED
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.snapshots.core.actions import (
@@ -28,6 +27,7 @@ from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
+from aspenfs.vfs.values import paths
 
 _PAGE_ROWS: Final = 32  # a value may have 1 MiB
 _ROW_BYTES: Final = 32  # of an operation and its compare, besides key, value and attributes

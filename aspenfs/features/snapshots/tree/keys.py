@@ -7,13 +7,13 @@ from aspenfs import errors
 from aspenfs.features.kv.tree import attributes, listing
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.features.kv.tree.paths import name_bytes_min
 from aspenfs.features.snapshots.tree.nodes import Node
 from aspenfs.state_machine.as_of import AsOf, Unfinished
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Record
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import Caller, OpenFile
+from aspenfs.vfs.values.paths import name_bytes_min
 
 KIND: Final = b"kv"
 

@@ -3,8 +3,8 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.files.core import acl
-from aspenfs.features.files.core.acl import GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, AclEntry
+from aspenfs.vfs import acl
+from aspenfs.vfs.acl import GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, AclEntry
 from aspenfs.vfs.tree import SetAttr
 from tests.support.files.volumes import CALLER, Setup, run
 from tests.support.trees.subject import User

@@ -9,7 +9,6 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.features.kv.tree.paths import CONTINUED, PIECE_BYTES
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.limits import (
     FILE_BYTES_MAX,
@@ -20,6 +19,7 @@ from aspenfs.limits import (
 )
 from aspenfs.state_machine.types import absent, delete, put
 from aspenfs.vfs.tree import FALLOC_ZERO_RANGE, OpenFile, SetAttr
+from aspenfs.vfs.values.paths import CONTINUED, PIECE_BYTES
 from tests.support.coherence.locks import lock
 from tests.support.files.volumes import Setup, run
 from tests.support.trees.subject import ROOT, Mounted, User

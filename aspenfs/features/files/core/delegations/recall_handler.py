@@ -15,8 +15,8 @@ from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import OwnGrants
 from aspenfs.features.files.core.delegations.policy import DelegationPolicy
 from aspenfs.features.files.core.delegations.recalls import COMMIT, LEAVE, RECALL
-from aspenfs.features.files.core.locks.ports import BUSY, DONE, FAILED, LIST_LOCKS, RECALL_LOCKS
 from aspenfs.features.files.core.ports import VolumePort
+from aspenfs.file_locks.ports import BUSY, DONE, FAILED, LIST_LOCKS, RECALL_LOCKS
 from aspenfs.seams import PeerRequests
 
 _TURN_S: Final = 0.02  # an inode that was taken after conflicts is kept so long, for the change

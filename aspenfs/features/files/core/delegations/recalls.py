@@ -7,7 +7,7 @@ A node tries three things in turn (docs/dev/design/delegations.md, "Recall"):
 3. Force: it revokes the lease of the holder's writer row. That is safe at any moment, but loses the holder's
    uncommitted changes.
 
-A lock delegation is recalled by the first two steps, and never by force (`locks/manager.py`).
+A lock delegation is recalled by the first two steps, and never by force (`file_locks/manager.py`).
 
 The holder's side is in `recall_handler.py`.
 """
@@ -20,8 +20,8 @@ from aspenfs import errors, limits
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import Grant
 from aspenfs.features.files.core.layout import grant_key
-from aspenfs.features.files.core.locks.ports import BUSY, DONE, FAILED
 from aspenfs.features.files.core.ports import VolumePort
+from aspenfs.file_locks.ports import BUSY, DONE, FAILED
 from aspenfs.seams import PeerRequests
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.types import exists

@@ -5,15 +5,12 @@ alone since the mount and under a delegation.
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from aspenfs.features.files.core.locks import rows as lock_rows
-from aspenfs.features.files.core.locks.changes import LockRequest
-from aspenfs.features.files.core.locks.delegations import Validity, is_delegation
-from aspenfs.features.files.core.locks.keys import kept_locks_key
-from aspenfs.features.files.core.locks.losses import LostLocks, decode_table
-from aspenfs.features.files.core.locks.ports import (
-    LockHost,
-    LockSession,
-)
+from aspenfs.file_locks import rows as lock_rows
+from aspenfs.file_locks.changes import LockRequest
+from aspenfs.file_locks.delegations import Validity, is_delegation
+from aspenfs.file_locks.keys import kept_locks_key
+from aspenfs.file_locks.losses import LostLocks, decode_table
+from aspenfs.file_locks.ports import LockHost, LockSession
 from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.lock_table import Lock, Table, is_request, with_waiters_granted

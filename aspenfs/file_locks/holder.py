@@ -4,12 +4,12 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks import rows as lock_rows
-from aspenfs.features.files.core.locks.changes import DelegationEnd, LockChange, LockRequest
-from aspenfs.features.files.core.locks.delegations import covers, delegation_of, is_in_demand
-from aspenfs.features.files.core.locks.keys import lock_key
-from aspenfs.features.files.core.locks.queues import LockQueues
-from aspenfs.features.files.core.locks.tables import LockTables
+from aspenfs.file_locks import rows as lock_rows
+from aspenfs.file_locks.changes import DelegationEnd, LockChange, LockRequest
+from aspenfs.file_locks.delegations import covers, delegation_of, is_in_demand
+from aspenfs.file_locks.keys import lock_key
+from aspenfs.file_locks.queues import LockQueues
+from aspenfs.file_locks.tables import LockTables
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.lock_table import Lock, Table

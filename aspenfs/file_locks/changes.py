@@ -7,7 +7,7 @@ Each defines its effect on the lock table, and what replaces it after a failed c
 from collections.abc import Callable
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks.delegations import holders_to_recall
+from aspenfs.file_locks.delegations import holders_to_recall
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal

@@ -7,13 +7,13 @@ from operator import itemgetter
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks import rows as lock_rows
-from aspenfs.features.files.core.locks.changes import DeadlockCheck, LockChange, LockRequest
-from aspenfs.features.files.core.locks.delegations import holders_to_recall, is_delegation, with_recalls
-from aspenfs.features.files.core.locks.keys import lock_key
-from aspenfs.features.files.core.locks.ports import DONE, FAILED, LIST_LOCKS, RECALL_LOCKS, TRANSIENT
-from aspenfs.features.files.core.locks.queues import LockQueues
-from aspenfs.features.files.core.locks.tables import LockTables
+from aspenfs.file_locks import rows as lock_rows
+from aspenfs.file_locks.changes import DeadlockCheck, LockChange, LockRequest
+from aspenfs.file_locks.delegations import holders_to_recall, is_delegation, with_recalls
+from aspenfs.file_locks.keys import lock_key
+from aspenfs.file_locks.ports import DONE, FAILED, LIST_LOCKS, RECALL_LOCKS, TRANSIENT
+from aspenfs.file_locks.queues import LockQueues
+from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS, SHARED_LOCKS
 from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision

@@ -15,11 +15,11 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks import rows as lock_rows
-from aspenfs.features.files.core.locks.changes import LockChange, LockRequest
-from aspenfs.features.files.core.locks.delegations import LockDelegations
-from aspenfs.features.files.core.locks.ports import TRANSIENT
-from aspenfs.features.files.core.locks.tables import LockTables
+from aspenfs.file_locks import rows as lock_rows
+from aspenfs.file_locks.changes import LockChange, LockRequest
+from aspenfs.file_locks.delegations import LockDelegations
+from aspenfs.file_locks.ports import TRANSIENT
+from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import Compare

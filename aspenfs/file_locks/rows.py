@@ -12,15 +12,9 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.chunks.core.rows import I64
-from aspenfs.features.files.core.locks.delegations import is_delegation
-from aspenfs.features.files.core.locks.keys import (
-    KEPT_LOCKS_PREFIX,
-    LOCK_PREFIX,
-    lock_key,
-    lock_prefix,
-    session_key,
-)
-from aspenfs.features.files.core.locks.ports import LockHost
+from aspenfs.file_locks.delegations import is_delegation
+from aspenfs.file_locks.keys import KEPT_LOCKS_PREFIX, LOCK_PREFIX, lock_key, lock_prefix, session_key
+from aspenfs.file_locks.ports import LockHost
 from aspenfs.limits import LOCK_HOSTS_MAX
 from aspenfs.state_machine.types import (
     EQUAL,

@@ -1,22 +1,17 @@
-"""Sets up the daemon's event stream, runs its maintenance, and serves `events.watch` on the control
-socket.
-"""
+"""Runs the maintenance of the event stream, and serves `events.watch` on the control socket."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-import trio
-
 from aspenfs import errors
 from aspenfs.control.command import Call, Command, ItemSubscription
-from aspenfs.events.core import cluster_events, journal_reader
+from aspenfs.events.core import journal_reader
 from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.events.core.maintenance import JournalMaintenance
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
 from aspenfs.events.service.idle_watchers import IdleWatchers
 from aspenfs.events.service.watch_source import EventSource, UserEventSource, item
-from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import KEY_BYTES_MAX
 
@@ -24,18 +19,6 @@ _TURN_S: Final = 0.5
 _HURRIED_TURN_S: Final = 0.05
 _USER_TYPES_CHARS_MAX: Final = 512  # each pattern is compiled
 _NUMBER_MAX: Final = 2**63 - 1
-
-
-def make(resources: Resources) -> EventStream:
-    """Creates the event stream, with the decoders of all features."""
-    return EventStream(
-        resources.store,
-        resources.clock,
-        resources.cluster,
-        [*resources.decoders(), cluster_events.DECODER],
-        trio.lowlevel.checkpoint,
-        resources.view,
-    )
 
 
 async def run(stream: EventStream) -> None:

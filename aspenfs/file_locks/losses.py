@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from aspenfs.features.files.core.locks.ports import LockHost
+from aspenfs.file_locks.ports import LockHost
 from aspenfs.vfs.lock_table import (
     Lock,
     Table,

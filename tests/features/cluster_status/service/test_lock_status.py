@@ -1,6 +1,6 @@
 """The rows of cluster/locks."""
 
-from aspenfs.features.files.service.lock_status import lock_status_rows
+from aspenfs.features.cluster_status.service.lock_status import lock_status_rows
 from tests.support.coherence.hosts import Hosts, run
 from tests.support.coherence.locks import lock
 

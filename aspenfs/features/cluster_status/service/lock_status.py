@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from aspenfs.features.files.core.locks.delegations import is_delegation
-from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.file_locks.delegations import is_delegation
+from aspenfs.file_locks.manager import Locks
 from aspenfs.host.display import utc
 from aspenfs.vfs.inodes import INO_BITS
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table

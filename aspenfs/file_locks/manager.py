@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 
 from aspenfs import errors
-from aspenfs.features.files.core.locks import rows as lock_rows
-from aspenfs.features.files.core.locks.changes import DelegationEnd, LockChange, LockRequest
-from aspenfs.features.files.core.locks.delegations import LockDelegations, is_delegation
-from aspenfs.features.files.core.locks.holder import DelegationHolder
-from aspenfs.features.files.core.locks.keys import LOCK_PREFIX, SESSION_PREFIX
-from aspenfs.features.files.core.locks.losses import LostLocks
-from aspenfs.features.files.core.locks.ports import TRANSIENT, LockHost, LockSession
-from aspenfs.features.files.core.locks.queues import LockQueues
-from aspenfs.features.files.core.locks.tables import LockTables
-from aspenfs.features.files.core.locks.waits import LockWaits
+from aspenfs.file_locks import rows as lock_rows
+from aspenfs.file_locks.changes import DelegationEnd, LockChange, LockRequest
+from aspenfs.file_locks.delegations import LockDelegations, is_delegation
+from aspenfs.file_locks.holder import DelegationHolder
+from aspenfs.file_locks.keys import LOCK_PREFIX, SESSION_PREFIX
+from aspenfs.file_locks.losses import LostLocks
+from aspenfs.file_locks.ports import TRANSIENT, LockHost, LockSession
+from aspenfs.file_locks.queues import LockQueues
+from aspenfs.file_locks.tables import LockTables
+from aspenfs.file_locks.waits import LockWaits
 from aspenfs.limits import LOCK_RECALL_MS_MAX
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from aspenfs.state_machine.types import Event
