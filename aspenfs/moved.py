@@ -18,14 +18,14 @@ _PACKAGE = "aspenfs."
 _DIRECTORY = os.path.dirname(__file__)
 # The modules of the table that still exist. Only they get a `__getattr__`, which slows each access down.
 KEPT = {
-    "cli.aspen", "cli.backup", "cli.completion", "cli.install_system", "cli.mount", "cli.remount",
-    "cluster.raft", "daemon.mount_options", "daemon.tasks", "features.files.core.delegations.recalls",
-    "features.forge.cli.gitea_import.source", "features.secrets.cli.secrets", "features.secrets.feature",
-    "features.secrets.tree.plain_keys", "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw",
-    "fuse.tap", "fuse.turns", "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults",
-    "sim.invariants", "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler",
-    "sim.simulation", "sim.state", "sim.threads", "sim.world", "vfs.coherence", "vfs.inodes",
-    "vfs.permissions",
+    "backup.entries", "cli.aspen", "cli.backup", "cli.completion", "cli.install_system", "cli.mount",
+    "cli.remount", "cluster.raft", "daemon.mount_options", "daemon.tasks",
+    "features.files.core.delegations.recalls", "features.forge.cli.gitea_import.source",
+    "features.secrets.cli.secrets", "features.secrets.feature", "features.secrets.tree.plain_keys",
+    "fuse.idle", "fuse.loop", "fuse.mounts", "fuse.notifier", "fuse.raw", "fuse.tap", "fuse.turns",
+    "host.descendants", "limits", "sim.cluster", "sim.disk_image", "sim.faults", "sim.invariants",
+    "sim.machine", "sim.network", "sim.process", "sim.releases", "sim.scheduler", "sim.simulation",
+    "sim.state", "sim.threads", "sim.world", "vfs.coherence", "vfs.inodes", "vfs.permissions",
 }  # fmt: skip
 
 

@@ -1,10 +1,13 @@
-"""A contract for import-linter (pyproject.toml): a feature imports only the features that it requires."""
+"""A contract for import-linter (pyproject.toml): a feature imports only the `api.py` of the features that it
+requires, and backups only an `api.py`. What all features share imports none of them.
+"""
 
 from importlinter import Contract, ContractCheck, output
 
 from aspenfs.features import records
 
 PACKAGE = "aspenfs.features"
+BACKUP = "aspenfs.backup"
 
 
 def violations(graph, features):
@@ -12,17 +15,19 @@ def violations(graph, features):
     requires = {feature.name: feature.requires for feature in features}
     folders = sorted(child for child in graph.find_children(PACKAGE) if graph.find_children(child))
     for folder in folders:
-        name = folder.rpartition(".")[2]
-        if name not in requires:
+        if (name := folder.rpartition(".")[2]) not in requires:
             yield f"{folder}: no record in {PACKAGE}.MODULES has the name {name!r}"
-            continue
-        allowed = {folder, *(f"{PACKAGE}.{other}" for other in requires[name])}
-        for module in sorted({folder, *graph.find_descendants(folder)}):
-            for imported in sorted(graph.find_modules_directly_imported_by(module)):
-                other = ".".join(imported.split(".")[:3])
-                if other in folders and other not in allowed:
-                    needed = other.rpartition(".")[2]
-                    yield f"{module} imports {imported}, but {folder}.feature has no {needed!r} in `requires`"
+    for module in sorted(one for one in graph.modules if one.startswith((f"{PACKAGE}.", BACKUP))):
+        own = ".".join(module.split(".")[:3])
+        allowed = requires if module.startswith(BACKUP) else requires.get(own.rpartition(".")[2], ())
+        for imported in sorted(graph.find_modules_directly_imported_by(module)):
+            other = ".".join(imported.split(".")[:3])
+            if other not in folders or other == own:
+                continue
+            if (needed := other.rpartition(".")[2]) not in allowed:
+                yield f"{module} imports {imported}, but has no record with {needed!r} in `requires`"
+            elif imported != f"{other}.api":
+                yield f"{module} imports {imported}: offer what it needs in {other}.api"
 
 
 class RequiredFeatures(Contract):

@@ -19,15 +19,16 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.backup.entries import PREFIXES, BackupEntries, Entry
+from aspenfs.backup.entries import PREFIXES, BackupEntries
 from aspenfs.backup.format import BackupHeader, BackupTrailer
 from aspenfs.backup.verification import BackupProgress, BackupVerifier, NullBackupSink, Readable, read
 from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.features.files.core import units
+from aspenfs.features.files.api import units
 from aspenfs.limits import MIB
 from aspenfs.state_machine.rows import Row
+from aspenfs.stored.reader import Entry
 
 _DEPTH_MAX: Final = 400  # directories in each other; Python's stack has room for that many
 

@@ -16,7 +16,6 @@ This module also writes the new node's log and identity file.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -33,10 +32,10 @@ from aspenfs.cluster.raft.types import Configuration, EntryKind
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.errors import AspenError, Corrupt, InvalidArgument
+from aspenfs.errors import AspenError, InvalidArgument
 from aspenfs.events.core.journal_reader import leap_row
-from aspenfs.features.files.core.layout import HOLD_PREFIX, KEPT_LOCKS_PREFIX, LOCK_PREFIX, SESSION_PREFIX
-from aspenfs.features.topics.core import rows as topic_rows
+from aspenfs.features.files import api as files
+from aspenfs.features.topics.api import raised_tokens
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import NodeIdentity
@@ -157,24 +156,8 @@ def _leave_out_revisions(entries: OfflineApplier) -> None:
     last = entries.leap()
     if engine.get(journal.HEAD) is not None:
         entries.change([leap_row(first, last)])
-    for operation in _raised_tokens(engine, last):  # one by one: a group may be as large as a transaction
+    for operation in raised_tokens(engine, last):  # one by one: a group may be as large as a transaction
         entries.change([operation])
-
-
-def _raised_tokens(engine: Engine, least: int) -> Iterator[Operation]:
-    """Yields the operations that raise the tokens of topics and their groups to at least `least`.
-
-    A row that cannot be decoded issues no tokens, and is left to `aspen check`.
-    """
-    with suppress(Corrupt):
-        clock = engine.get(topic_rows.CLOCK)
-        written_ms, token = topic_rows.unpack(clock.value) if clock else (0, 0)
-        yield put(topic_rows.CLOCK, topic_rows.pack(written_ms, max(token, least)))
-    for key, record in engine.range(topic_rows.GROUP, prefix_end(topic_rows.GROUP)):
-        with suppress(Corrupt):
-            group = topic_rows.unpack_group(record.value)
-            group.token = max(group.token, least)
-            yield put(key, topic_rows.pack_group(group))
 
 
 def _removals(engine: Engine) -> Iterator[Operation]:
@@ -192,7 +175,7 @@ def _of_mounts(engine: Engine) -> list[tuple[bytes, int]]:
     """Returns the key and lease of each row that belongs to a mount: sessions, holds, locks and writer
     epochs.
     """
-    prefixes = SESSION_PREFIX, HOLD_PREFIX, LOCK_PREFIX, KEPT_LOCKS_PREFIX, writers.PREFIX
+    prefixes = *files.ROWS_OF_MOUNTS, writers.PREFIX
     return [
         (key, record.lease) for prefix in prefixes for key, record in engine.scan(prefix, prefix_end(prefix))
     ]

@@ -8,7 +8,6 @@ nothing that could be started as a node. `new_cluster.py` makes the changes to t
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,14 +22,15 @@ from aspenfs.cluster.members import manager
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.state.database import MAP_BYTES, StateDb
 from aspenfs.cluster.transfer.blocks import finish_load
-from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY, RETENTION_KEY, TRASH_PREFIX
-from aspenfs.features.hooks.core import rows as hook_rows
-from aspenfs.features.snapshots.core import schedule
+from aspenfs.features.files import api as files
+from aspenfs.features.hooks.api import pauses
+from aspenfs.features.snapshots import api as snapshots
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import CLUSTER_ID_BYTES, NodeIdentity
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.rows import Row
 from aspenfs.state_machine.types import prefix_end, put
 
@@ -189,9 +189,9 @@ def _complete(
     entries = new_cluster.OfflineApplier(state, clock, entropy)
     new_cluster.convert_to_new_cluster(entries, node.node_id)
     _pause_pruning(entries)
-    hooks = _running_hooks(entries)
-    for name, hook in hooks.items() if pauses_hooks else ():
-        entries.change([put(hook_rows.key(hook_rows.PROGRESS, name), replace(hook, paused=True).encode())])
+    hooks = pauses(entries.engine)
+    for pause in hooks.values() if pauses_hooks else ():
+        entries.change([pause])
     if not header.kept_until_ns:
         chunk_placement.forget_objects(entries)
     if contents.uploads is not None:
@@ -205,17 +205,9 @@ def _complete(
 
 def _pause_pruning(entries: new_cluster.OfflineApplier) -> None:
     """Keeps the snapshots and the trash beyond their time, since they may be the reason for the restore."""
-    prefixes = schedule.KEY, RETENTION_KEY, TRASH_PREFIX
+    prefixes = snapshots.SCHEDULE_KEY, *files.ROWS_OF_TRASH
     if any(entries.engine.range(prefix, prefix_end(prefix), limit=1) for prefix in prefixes):
         entries.change([put(PRUNING_PAUSED_KEY, b"")])
-
-
-def _running_hooks(entries: new_cluster.OfflineApplier) -> dict[str, hook_rows.HookProgress]:
-    return {
-        key.removeprefix(hook_rows.PROGRESS).decode(): hook
-        for key, row in entries.engine.range(hook_rows.PROGRESS, prefix_end(hook_rows.PROGRESS))
-        if not (hook := hook_rows.HookProgress.decode(row.value)).paused
-    }
 
 
 def _new_node(state: StateDb, entropy: Entropy) -> int:

@@ -12,7 +12,6 @@ import click
 from aspenfs import errors
 from aspenfs.backup import extraction
 from aspenfs.backup.chunk_placement import RestoreDestination
-from aspenfs.backup.entries import NO_OWNER, Entry
 from aspenfs.backup.restore import RestoreResult
 from aspenfs.backup.restore import restore as restore_from
 from aspenfs.backup.verification import Readable
@@ -44,6 +43,7 @@ from aspenfs.console.output import (
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.stored.reader import NO_OWNER, Entry
 
 
 @click.command(

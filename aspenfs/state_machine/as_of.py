@@ -6,7 +6,7 @@ after the snapshot, if it was born by then. Speculative writes are passed over, 
 
 from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from aspenfs import errors
 from aspenfs.lru import Lru
@@ -124,3 +124,13 @@ class AsOf:
 
 def _key_of(item: tuple[bytes, Record]) -> bytes:
     return item[0]
+
+
+class Snapshot(NamedTuple):
+    revision: int
+    name: str
+    time_ns: int
+    period: str
+
+    def reader(self, store: Store, *, pauses: bool = False) -> AsOf:
+        return AsOf(store, self.name.encode(), self.revision, pauses=pauses)

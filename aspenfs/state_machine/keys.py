@@ -22,6 +22,7 @@ LEVEL = b"\x00v"
 
 KEYS = b"k/"  # the keyspace of the users' keys
 LEASE_OWNERS = b"l/"  # rows that name the local user who has granted a lease
+PRUNING_PAUSED_KEY = b"f/z"  # while this row exists, neither snapshots nor the trash expire
 HISTORY_KEYSPACES = frozenset((KEYS, b"c/", b"t/"))  # every version is kept until compaction
 
 _END_OF_KEY = b"\x00\x00"

@@ -12,7 +12,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.files.core.layout import Extent, extent_key, pack_extent
+from aspenfs.chunks.core.extents import Extent
+from aspenfs.features.files.core.layout import extent_key, pack_extent
 from aspenfs.features.forge.core import rows as forge
 from aspenfs.limits import KEY_BYTES_MAX, MIB, STORE_KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.state_machine import journal, levels, records, snapshots

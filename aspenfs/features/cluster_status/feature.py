@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.record import Feature
@@ -18,10 +19,9 @@ def _make(resources: Resources) -> ClusterTree:
     from aspenfs.events.core.stream import EventStream
     from aspenfs.features.cluster_status.service.lock_status import LockStatus
     from aspenfs.features.cluster_status.tree.tree import ClusterTree
-    from aspenfs.features.files.tree.tree import FilesTree
+    from aspenfs.features.files import api as files
 
-    files = resources.part(FilesTree)
-    locks = LockStatus(files.locks, files.mount.inode_of, resources.node_names)
+    locks = LockStatus(files.locks(resources), partial(files.inode_number, resources), resources.node_names)
     return ClusterTree(
         resources.status,
         resources.clock.time_ns,

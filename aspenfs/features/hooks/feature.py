@@ -18,7 +18,7 @@ HOOKS_FILE: Final = "/etc/aspenfs/hooks.toml"  # says what hooks may do on this 
 
 def _make_service(resources: Resources) -> HookService:
     from aspenfs.events.core.stream import EventStream
-    from aspenfs.features.cluster_status.tree.tree import ClusterTree
+    from aspenfs.features.cluster_status.api import ClusterTree
     from aspenfs.features.hooks.core.registry import HookRegistry
     from aspenfs.features.hooks.service.service import HookService
     from aspenfs.features.hooks.tree.files import HookFiles

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 def _make(resources: Resources) -> KVTree:
-    from aspenfs.features.files.tree.tree import FilesTree
+    from aspenfs.features.files import api as files
     from aspenfs.features.kv.service.locked_keys import inode_numbers
     from aspenfs.features.kv.tree.tree import KVTree
 
-    locks = resources.part(FilesTree).locks
+    locks = files.locks(resources)
     tree = KVTree(
         resources.store,
         resources.clock,

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from aspenfs.control.command import Command
     from aspenfs.features.check import Problem
     from aspenfs.features.resources import Resources
-    from aspenfs.features.site.web.site import Site
+    from aspenfs.features.site.api import Site
     from aspenfs.features.topics.tree.tree import TopicsTree
     from aspenfs.state_machine.state import Scannable
     from aspenfs.state_machine.types import Record
@@ -58,7 +58,7 @@ def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
 
 def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
     from aspenfs.access.core.router import AccessCore
-    from aspenfs.features.site.web.route import SectionRoute
+    from aspenfs.features.site.api import SectionRoute
     from aspenfs.features.topics.web import api
 
     secrets = resources.part(AccessCore)

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.snapshots.core import check
-from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
+from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.limits import INLINE_WRITE_BYTES_MAX
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
@@ -21,6 +21,7 @@ from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.file_nodes import SimFilesMount
 from aspenfs.sim.workloads.files import FAILURES, HOMES, FileWorkload, RootCaller
 from aspenfs.sim.workloads.snapshot_copies import SPANS, FullCopies, Rows
+from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.snapshots import DELETED, KEYSPACE
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete_range, prefix_end, put

@@ -26,9 +26,8 @@ from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCal
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.features.client_mounts.service.throttle import Throttle
-from aspenfs.features.files.tree.open_files import OpenInode
+from aspenfs.features.files.api import commit_file
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
-from aspenfs.vfs.tree import OpenFile
 
 log = logging.getLogger(__name__)
 
@@ -277,7 +276,7 @@ class ClientChannel(PeerChannel):
             for handle, opened in list(self.session.handles.items()) if syncs else ():
                 with suppress(errors.AspenError):
                     if opened.fh and opened.is_changed:
-                        await _commit(opened.target, uploads=not returns)
+                        await commit_file(opened.target, uploads=not returns)
                         synced.append(handle)
         await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
 
@@ -287,16 +286,6 @@ class ClientChannel(PeerChannel):
         with trio.move_on_after(_LAST_WORD_S):  # a reset could take the frame from the client
             await self.over.wait()
         self.end(goodbye.cause)
-
-
-async def _commit(file: OpenFile, *, uploads: bool) -> None:
-    """Commits the changes through a file. Raises the error of a lost one, and keeps it for fsync(2)."""
-    if not isinstance(file, OpenInode):
-        await file.sync(False)
-        return
-    await (file.commit() if uploads else file.gate.sync())
-    if error := file.gate.find_error(file.ino, file.errors_seen):
-        raise error
 
 
 def _failure(error: errors.AspenError) -> dict[str, Any]:

@@ -13,9 +13,9 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS, ExportPath
 from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, TREE_SHIFT, Notice, Reference
-from aspenfs.features.client_mounts.service.scopes import Scope
 from aspenfs.features.client_mounts.service.session import HANDLES_MAX, Session
 from aspenfs.limits import MIB
+from aspenfs.vfs.scopes import Scope
 from aspenfs.vfs.tree import Invalidation, Tree
 
 INODES_MAX: Final = 2 * HANDLES_MAX  # of one connection; the client is told to drop the oldest one

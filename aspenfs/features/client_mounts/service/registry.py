@@ -25,7 +25,7 @@ from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
-from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
+from aspenfs.features.secrets.api import is_unversioned
 from aspenfs.lru import Lru
 
 _EXPORTS, _CLIENTS = "export/", "client/"

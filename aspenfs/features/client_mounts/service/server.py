@@ -15,6 +15,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
@@ -31,13 +32,12 @@ from aspenfs.features.client_mounts.core.protocol import (
 )
 from aspenfs.features.client_mounts.service.channel import ClientChannel
 from aspenfs.features.client_mounts.service.registry import Grant, Registry
-from aspenfs.features.client_mounts.service.scopes import FilesScope, KvScope
 from aspenfs.features.client_mounts.service.session import Member, Session
-from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.features.files import api as files
+from aspenfs.features.kv import api as kv
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.tree.tree import SecretsTree
-from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.features.secrets.api import SecretsTree
+from aspenfs.features.snapshots.api import SnapshotsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import KIB, PEER_IDLE_MS
 from aspenfs.vfs.coherence import Coherence
@@ -60,12 +60,12 @@ class ClientServer:
         filesystem, port, secrets = resources.filesystem, resources.clients, resources.part(SecretsTree)
         assert filesystem is not None
         assert port is not None
-        self.resources, self.port, self.registry = resources, port, Registry(secrets.core)
+        self.resources, self.port, self.registry = resources, port, Registry(resources.part(AccessCore))
         self.member = Member(
             filesystem,
             Coherence(filesystem.coherence.store),
-            FilesScope(resources.part(FilesTree)),
-            KvScope(resources.part(KVTree), filesystem.fronts),
+            files.scope(resources),
+            kv.scope(resources, filesystem.fronts),
             secrets,
             resources.part(SnapshotsTree),
             resources.clock,

@@ -19,20 +19,15 @@ from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
 from aspenfs.features.client_mounts.core.protocol import ino_of
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
-from aspenfs.features.client_mounts.service.scopes import (
-    FilesScope,
-    KvScope,
-    Scope,
-    SecretsScope,
-    SnapshotsScope,
-)
-from aspenfs.features.secrets.tree.tree import SecretsTree
-from aspenfs.features.secrets.tree.writers import SecretWriter
-from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.features.files.api import FilesScope
+from aspenfs.features.kv.api import KvScope
+from aspenfs.features.secrets.api import SecretsScope, SecretsTree, SecretWriter
+from aspenfs.features.snapshots.api import SnapshotsScope, SnapshotsTree
 from aspenfs.seams import Clock
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.lock_table import Table
+from aspenfs.vfs.scopes import Scope
 from aspenfs.vfs.tree import OpenFile
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, ItemSubscription
-from aspenfs.features.kv.service.rpc import KeyChanges, key_range, kv_commands
+from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 from aspenfs.state_machine import history, leases

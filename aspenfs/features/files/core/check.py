@@ -13,11 +13,12 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
+from aspenfs.chunks.core.extents import Extent
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.check import ChunksOf, Problem
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants, ids
-from aspenfs.features.files.core.layout import Extent, Inode, dirent_key, inode_key, orphan_key
+from aspenfs.features.files.core.layout import Inode, dirent_key, inode_key, orphan_key
 from aspenfs.features.files.core.quotas import check
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.state_machine.keys import pack_u64

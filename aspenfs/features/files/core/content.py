@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.chunks.core.extents import Extent, slice_extent
 from aspenfs.chunks.core.references import References
 from aspenfs.features.files.core.layout import (
     ALLOCATED,
@@ -19,12 +20,10 @@ from aspenfs.features.files.core.layout import (
     MTIME,
     SIZE,
     TIMES2,
-    Extent,
     Inode,
     extent_key,
     inode_key,
     pack_extent,
-    slice_extent,
     unpack_extent,
     unpack_inode,
 )

@@ -25,6 +25,8 @@
 import struct
 from typing import Final, NamedTuple
 
+from aspenfs.chunks.core.extents import Extent as Extent
+from aspenfs.chunks.core.extents import slice_extent as slice_extent
 from aspenfs.chunks.core.rows import CHUNK_EXTENT as CHUNK_EXTENT
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.core.rows import EXTENT_CHUNK as EXTENT_CHUNK
@@ -37,6 +39,7 @@ from aspenfs.file_locks.keys import kept_locks_key as kept_locks_key
 from aspenfs.file_locks.keys import lock_key as lock_key
 from aspenfs.file_locks.keys import lock_prefix as lock_prefix
 from aspenfs.file_locks.keys import session_key as session_key
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY as PRUNING_PAUSED_KEY
 
 ROOT: Final = 1
 FIRST_ID: Final = 16  # ids below are reserved
@@ -54,7 +57,6 @@ QUOTA_USAGE_PREFIX: Final = b"f/v"
 PENDING_PREFIX: Final = b"f/p"
 RETENTION_KEY: Final = b"f/c"
 TRASH_PREFIX: Final = b"f/t"
-PRUNING_PAUSED_KEY: Final = b"f/z"
 COUNTER_PREFIXES: Final = (CHUNK_PREFIX, USAGE_KEY, QUOTA_USAGE_PREFIX)  # all nodes add to these rows
 
 FORMAT: Final = 1
@@ -110,18 +112,6 @@ class Inode(NamedTuple):
     def quota(self) -> int:
         """The inode number of the directory whose quota this inode is charged to, or 0."""
         return self.allocated if self.mode >> 12 == DIRECTORY else self.parent
-
-
-class Extent(NamedTuple):
-    """A range of `length` bytes at `offset` in a file. The bytes are inline in `data` or, if that is None, at
-    `start` in the chunk `digest`.
-    """
-
-    offset: int
-    length: int
-    data: bytes | None
-    start: int
-    digest: bytes
 
 
 def inode_key(ino: int) -> bytes:
@@ -182,12 +172,3 @@ def pack_extent(extent: Extent) -> bytes:
     if extent.data is not None:
         return b"\0" + extent.data
     return CHUNK_EXTENT.pack(EXTENT_CHUNK, extent.length, extent.start, extent.digest)
-
-
-def slice_extent(extent: Extent, start: int, stop: int) -> Extent:
-    """Returns the part of an extent between the file offsets `start` and `stop`."""
-    skip = start - extent.offset
-    if extent.data is not None:
-        data = extent.data[skip : skip + stop - start]
-        return Extent(start, len(data), data, 0, b"")
-    return Extent(start, stop - start, None, extent.start + skip, extent.digest)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.chunks.core.extents import Extent, slice_extent
 from aspenfs.chunks.core.references import References
 from aspenfs.features.files.core.content import (
     EXTENTS_A_STEP,
@@ -18,17 +19,7 @@ from aspenfs.features.files.core.content import (
     FileContent,
     FreeStep,
 )
-from aspenfs.features.files.core.layout import (
-    ALLOCATED,
-    I64,
-    MTIME,
-    SIZE,
-    TIMES2,
-    Extent,
-    Inode,
-    inode_key,
-    slice_extent,
-)
+from aspenfs.features.files.core.layout import ALLOCATED, I64, MTIME, SIZE, TIMES2, Inode, inode_key
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import NEW_CHUNKS_MAX, FileWriter, WritePiece
 from aspenfs.file_locks.ports import Fence

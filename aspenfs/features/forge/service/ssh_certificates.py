@@ -17,8 +17,7 @@ from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.secrets.core.ssh import keys
-from aspenfs.features.secrets.core.ssh.engine import SshEngine
+from aspenfs.features.secrets.api import PublicKey, SshEngine, public_text, wire_form
 
 SUFFIX: Final = "-cert-v01@openssh.com"  # of the type of a certificate
 _ID: Final = re.compile(r"[\w:.@-]{1,200}", re.ASCII)  # needs no escapes in authorized_keys
@@ -77,8 +76,8 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     if len(named) != 1:
         raise errors.NotPermitted("exactly one principal of a certificate must be the id of an entity")
     key = certificate.public_key()
-    assert isinstance(key, keys.PublicKey)
-    proof = f"{fingerprint_of(keys.wire_form(key))} serial {certificate.serial:x}"
+    assert isinstance(key, PublicKey)
+    proof = f"{fingerprint_of(wire_form(key))} serial {certificate.serial:x}"
     return CertifiedEntity(*named.popitem(), proof, authority)
 
 
@@ -87,7 +86,7 @@ def _signed_by(authority: str, kind: str, wire: bytes) -> serialization.SSHCerti
         found = serialization.load_ssh_public_identity(kind.encode() + b" " + base64.b64encode(wire))
         if (
             isinstance(found, serialization.SSHCertificate)
-            and keys.public_text(found.signature_key()).strip() == authority
+            and public_text(found.signature_key()).strip() == authority
         ):
             found.verify_cert_signature()
             return found

@@ -15,7 +15,7 @@ from aspenfs import errors
 from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.features.hooks.core.toml_table import TomlTable
-from aspenfs.features.topics.core import model
+from aspenfs.features.topics import api as topics
 from aspenfs.limits import KIB
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 from aspenfs.state_machine import levels
@@ -311,7 +311,7 @@ def _statuses(table: TomlTable, name: str, default: tuple[int, ...]) -> tuple[in
 
 def _topic(table: TomlTable) -> Handler:
     name = table.only("name").text("name", required=True)
-    model.check_name("topic", name)
+    topics.check_name("topic", name)
     return Topic(name)
 
 

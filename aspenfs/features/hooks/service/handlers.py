@@ -24,9 +24,8 @@ from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import host_file, program, webhook
 from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.resources import Resources
-from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
-from aspenfs.features.topics.core.api import Topics
-from aspenfs.features.topics.core.model import KEY_BYTES_MAX, TopicMessage
+from aspenfs.features.secrets.api import is_unversioned
+from aspenfs.features.topics.api import KEY_BYTES_MAX, TopicMessage, Topics
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from aspenfs.access.core.router import AccessCore
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.core.rows import DECLARATION, TICKET
 from aspenfs.features.resources import Resources
-from aspenfs.features.topics.tree.tree import TopicsTree
+from aspenfs.features.topics.api import TopicsPart
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.types import prefix_end
@@ -37,7 +37,8 @@ class HookService:
         from aspenfs.features.hooks.service.scheduler import HookScheduler
 
         if self._running is None:
-            secrets, topics = self.resources.part(AccessCore), self.resources.part(TopicsTree)
+            secrets = self.resources.part(AccessCore)
+            topics = self.resources.part(TopicsPart)  # type: ignore[type-abstract]
             self._running = HookScheduler(
                 self.resources, self.registry, HookHandlers(self.resources, secrets, topics.topics)
             )

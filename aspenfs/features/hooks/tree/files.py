@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.cluster_status.tree.tree import SUBDIRECTORY
+from aspenfs.features.cluster_status.api import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry

@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
+from aspenfs.console.mount_paths import path_in_cluster
 from aspenfs.console.options import COMPLETIONS_MAX, GlobalOptions, completion_client, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
@@ -25,17 +26,8 @@ from aspenfs.console.output import (
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError
-from aspenfs.features.files.cli.client import path_in_cluster
-from aspenfs.features.snapshots.core.actions import (
-    ADDED,
-    DIFFERS,
-    LEASED,
-    MODIFIED,
-    REMOVED,
-    RENAMED,
-    SKIPPED,
-)
 from aspenfs.features.snapshots.core.times import parse_time_ns
+from aspenfs.stored.actions import ADDED, DIFFERS, LEASED, MODIFIED, REMOVED, RENAMED, SKIPPED
 from aspenfs.text import json_bytes
 
 _PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/, kv/ or forge/."

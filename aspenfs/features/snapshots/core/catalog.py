@@ -7,14 +7,14 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from itertools import chain, count
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgpack
 
 from aspenfs import errors
 from aspenfs.features.snapshots.core.times import parse_time_ns
 from aspenfs.seams import Clock
-from aspenfs.state_machine.as_of import AsOf
+from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.snapshots import DELETED, LEVEL, NAMED, list_key
 from aspenfs.state_machine.store import Store
@@ -34,16 +34,6 @@ from aspenfs.state_machine.types import (
 
 SNAPSHOTS_MAX: Final = 1_000  # each node reads all their rows when one comes or goes
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,127}")
-
-
-class Snapshot(NamedTuple):
-    revision: int
-    name: str
-    time_ns: int
-    period: str
-
-    def reader(self, store: Store, *, pauses: bool = False) -> AsOf:
-        return AsOf(store, self.name.encode(), self.revision, pauses=pauses)
 
 
 def unpack(key: bytes, row: Record) -> Snapshot:

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX, Catalog
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.snapshots import KEYSPACE, LEVEL, NAMED
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, Record, compare_mod_revision, delete, exists, put

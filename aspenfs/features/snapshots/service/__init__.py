@@ -1,1 +1,1 @@
-"""The control methods of snapshots, with diff and restore, and their background work."""
+"""The control methods of snapshots, and their background work."""

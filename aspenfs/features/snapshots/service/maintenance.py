@@ -9,8 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.references import count_in, digest_of
-from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
-from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
@@ -18,6 +17,7 @@ from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host.periodic import repeat
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import FREE_SHARE_MIN
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.snapshots import KEYSPACE
 from aspenfs.state_machine.types import Event
 
@@ -36,7 +36,6 @@ class SnapshotsMonitor:
 
     def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
         self._resources, self._catalog = resources, tree.catalog
-        self._orphans = resources.part(FilesTree).orphans
 
     async def run(self) -> None:
         self._resources.store.observe(self._note_garbage, (KEYSPACE,))
@@ -49,12 +48,16 @@ class SnapshotsMonitor:
         self._resources.chunks.unreference(filter(None, digests))
 
     async def _run_schedule(self) -> None:
-        if schedule.read(self._catalog.store).keep and self._orphans.runs_maintenance:
+        if schedule.read(self._catalog.store).keep and files.runs_maintenance(self._resources):
             with suppress(errors.OutOfRange):  # the status says that there are too many
                 await schedule.run(self._catalog)
 
     async def _drop(self) -> float | None:
-        return DROP_AGAIN_S if self._orphans.runs_maintenance and await self._catalog.drop_some() else None
+        return (
+            DROP_AGAIN_S
+            if files.runs_maintenance(self._resources) and await self._catalog.drop_some()
+            else None
+        )
 
     def warnings(self) -> Sequence[ClusterProblem]:
         try:

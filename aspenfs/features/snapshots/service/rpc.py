@@ -5,15 +5,15 @@ from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
-from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
-from aspenfs.features.snapshots.core.actions import OF_RESTORES, SKIPPED, UNCHANGED
-from aspenfs.features.snapshots.core.catalog import Snapshot
-from aspenfs.features.snapshots.service.job import Diff, PresentRows, Report, Restore, shown
 from aspenfs.features.snapshots.service.parts import supported
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.types import delete, exists
+from aspenfs.stored.actions import OF_RESTORES, SKIPPED, UNCHANGED
+from aspenfs.stored.job import Diff, PresentRows, Report, Restore, shown
 
 T = TypeVar("T")
 _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"

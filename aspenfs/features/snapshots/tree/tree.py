@@ -1,8 +1,8 @@
 """The tree .snapshots: a directory for each snapshot, and links named `@TIME` that lead to them.
 
 A *window* is the part of the live trees that a mount or an export has. Each window has a top directory of its
-own, whose snapshots show that part and no more. Below the window's paths the nodes are those of `files.py`,
-`keys.py` and `repositories.py`.
+own, whose snapshots show that part and no more. Below the window's paths the nodes are those of each
+feature's `stored/reader.py`.
 
 An inode's number is a hash of its `Place`, so it is the same on every host and after the kernel has forgotten
 it, unless two collide. Within one snapshot those of files/ never do.
@@ -15,16 +15,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakSet, WeakValueDictionary
 
 from aspenfs import errors
-from aspenfs.features.snapshots.core.catalog import Catalog, Snapshot
-from aspenfs.features.snapshots.tree import files
-from aspenfs.features.snapshots.tree.files import FilesReader
-from aspenfs.features.snapshots.tree.nodes import Node, Part, Place
+from aspenfs.features.snapshots.core.catalog import Catalog
+from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.snapshots import KEYSPACE, NAMED
 from aspenfs.state_machine.types import Event
+from aspenfs.stored.nodes import Node, Part, Place
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, Coherence
 from aspenfs.vfs.inodes import INO_MASK, SNAPSHOTS_NAME
 from aspenfs.vfs.lock_table import Lock
@@ -33,6 +32,11 @@ from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, Tree
 
 TOP, STEM, LINK = b"top", b"stem", b"link"  # the kinds of places besides those of the parts
 _FIRST_INO: Final = 2
+_FILES: Final = b"files"  # the kind whose keys are the numbers of live inodes
+
+
+class LiveFiles(Protocol):
+    def walk(self, names: Sequence[bytes]) -> int: ...
 
 
 class Window(NamedTuple):
@@ -193,7 +197,7 @@ class SnapshotsTree(Tree):
         self,
         catalog: Catalog,
         makers: Mapping[bytes, Callable[[Snapshot], Part]],
-        live: FilesReader,
+        live: LiveFiles,
         coherence: Coherence | None = None,
         mount: Mount | None = None,
     ) -> None:
@@ -231,7 +235,7 @@ class SnapshotsTree(Tree):
         """
         kind, *names = path.split(b"/")
         part = view.part(kind)
-        if kind == files.KIND and names:
+        if kind == _FILES and names:
             node = await part.node(ino or self.live.walk(names))
         else:
             node = await part.root()
@@ -258,7 +262,7 @@ class SnapshotsTree(Tree):
         if subtree[0] in self.makers:
             await self.catch_up()
             if self.catalog.store.range(NAMED, NAMED + b"\xff", limit=1):
-                mounted = ino if subtree[0] == files.KIND else 0
+                mounted = ino if subtree[0] == _FILES else 0
                 return await self.getattr(self.top(Window((b"/".join(subtree),), True, mounted)))
         raise errors.NotFound(self.name)
 
@@ -269,7 +273,7 @@ class SnapshotsTree(Tree):
         ino = self._numbers.get(place)
         if ino is None:
             revision, kind, key = place
-            ino = (_hash(revision) + key) & INO_MASK if kind == files.KIND else _hash(place)
+            ino = (_hash(revision) + key) & INO_MASK if kind == _FILES else _hash(place)
             while ino < _FIRST_INO or ino in self._inodes:
                 ino = _hash(ino)
             self._add(ino, place)

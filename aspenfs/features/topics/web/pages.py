@@ -12,8 +12,7 @@ from starlette.exceptions import HTTPException
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
-from aspenfs.features.site.web.site import Site, SiteSection
-from aspenfs.features.site.web.visit import Visit, WebPage
+from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage
 from aspenfs.features.topics.core.catalog import TopicCatalog
 from aspenfs.features.topics.core.model import dead_topic
 

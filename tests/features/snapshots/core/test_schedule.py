@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import Catalog
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import delete, put
 from tests.support.trees.subject import CountingEntropy, StepClock

@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
     from aspenfs.features.forge.service.context import ForgeService
-    from aspenfs.features.site.web.site import Site
+    from aspenfs.features.site.api import Site
 
 
 def routes(service: ForgeService) -> list[BaseRoute]:
     """Returns the route that adds the pages to the site. API clients and renderers never import them."""
-    from aspenfs.features.site.web.route import SectionRoute
+    from aspenfs.features.site.api import SectionRoute
 
     def add_to(site: Site) -> None:
         from aspenfs.features.forge.web.pages import section

@@ -10,7 +10,7 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.forge.service import accounts
 from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.site.web.visit import Visit, WebPage, no_page, redirect
+from aspenfs.features.site.api import Visit, WebPage, no_page, redirect
 
 # What a user can mend in a form. Any other error gets a page of its own.
 REFUSALS: Final = (

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.tracker.items import (
 )
 from aspenfs.features.forge.core.tracker.revisions import revision_of
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
-from aspenfs.features.site.web.visit import number
+from aspenfs.features.site.api import number
 
 
 def names_in(text: str) -> set[str]:

@@ -13,7 +13,7 @@ from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags, tag
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from aspenfs.features.forge.web.pages.files import INERT, location_values
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, summary
-from aspenfs.features.site.web.visit import WebPage, number
+from aspenfs.features.site.api import WebPage, number
 from aspenfs.limits import MIB
 
 DIFF_BYTES_MAX: Final = MIB  # on a page

@@ -23,7 +23,7 @@ from aspenfs.features.forge.service.git_process import Sink
 from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.pages import submodules
 from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit, summary
-from aspenfs.features.site.web.visit import WebPage, status_of
+from aspenfs.features.site.api import WebPage, status_of
 from aspenfs.limits import KIB, MIB
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,7 @@ from typing import Final, NamedTuple
 from markupsafe import Markup, escape
 
 from aspenfs.features.forge.web.pages.changed_words import marked, partners
-from aspenfs.features.site.web.filters import text
-from aspenfs.features.site.web.markup import CpuBudget, highlight, revealed
+from aspenfs.features.site.api import CpuBudget, highlight, revealed, text
 
 DIFF_LINES_MAX: Final = 20_000
 _UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)

@@ -30,7 +30,7 @@ from aspenfs.features.forge.core.tracker.revisions import revision_of
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.web.pages import actions, commits
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
-from aspenfs.features.site.web.visit import WebPage, no_page, number, redirect
+from aspenfs.features.site.api import WebPage, no_page, number, redirect
 
 BRANCHES_OFFERED: Final = 500  # in the form for a new patch
 _PLURALS: Final = {ISSUE: "issues", PATCH: "patches"}

@@ -12,7 +12,7 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import KINDS, OPEN
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.site.web.visit import Visit, WebPage
+from aspenfs.features.site.api import Visit, WebPage
 
 ROWS: Final = 50  # of a list, on one page
 _LINE_CHARS_MAX: Final = 250  # of a commit's subject or author, which git does not bound

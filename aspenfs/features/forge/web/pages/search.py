@@ -7,7 +7,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.forge.web.pages.files import location_values
 from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit
-from aspenfs.features.site.web.visit import WebPage
+from aspenfs.features.site.api import WebPage
 from aspenfs.limits import MIB
 from aspenfs.lru import Lru
 

@@ -28,8 +28,7 @@ from aspenfs.features.forge.web.pages import (
     waiting,
 )
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
-from aspenfs.features.site.web.site import Site, SiteSection
-from aspenfs.features.site.web.visit import Visit, WebPage, no_page
+from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage, no_page
 
 _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Response]]]] = {
     b"": files.tree,

@@ -18,7 +18,7 @@ from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.pages.account import REFUSALS, requester_of, words_in
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
-from aspenfs.features.site.web.visit import Visit, WebPage, no_page, number, redirect
+from aspenfs.features.site.api import Visit, WebPage, no_page, number, redirect
 
 
 async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:

@@ -4,7 +4,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.site.web.visit import WebPage
+from aspenfs.features.site.api import WebPage
 
 SHOWN_MAX: Final = 200  # of each group
 

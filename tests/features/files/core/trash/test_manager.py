@@ -9,10 +9,10 @@ import trio
 from aspenfs import errors
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import EventStream
-from aspenfs.features.files.core.layout import PRUNING_PAUSED_KEY
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.service import events as files_events
 from aspenfs.limits import TRASH_PAUSE_S
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.types import delete, delete_range, put
 from tests.support.coherence.hosts import Hosts, run, together
 from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster

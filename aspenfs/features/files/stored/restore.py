@@ -1,4 +1,4 @@
-"""Restores a path of files/ from a snapshot: decides what becomes of each name. `files_changes.py` does it.
+"""Restores a path of files/ from a snapshot: decides what becomes of each name. `changes.py` does it.
 
 A unit (`files/core/units.py`) returns whole or not at all. A dry run first shows whether the options allow
 all its changes. Then it is made in a stage, and takes its place in one transaction.
@@ -16,19 +16,12 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout, units
 from aspenfs.features.files.core.directory_paths import path_text
 from aspenfs.features.files.core.units import TEMPORARY
+from aspenfs.features.files.stored.changes import STAGED, FileChanges
+from aspenfs.features.files.stored.diff import Entry, entry_at, is_joined, is_same, paired_entries
+from aspenfs.features.files.stored.reader import KIND, FilesReader, OldFiles
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.features.snapshots.core.actions import (
-    DELETED,
-    DIFFERS,
-    OVERWRITTEN,
-    RESTORED,
-    SKIPPED,
-    UNCHANGED,
-)
-from aspenfs.features.snapshots.service.files_changes import STAGED, FileChanges
-from aspenfs.features.snapshots.service.files_diff import Entry, entry_at, is_joined, is_same, paired_entries
-from aspenfs.features.snapshots.service.job import HeldReport, PresentRows, Restore, shown
-from aspenfs.features.snapshots.tree.files import KIND, FilesReader, OldFiles
+from aspenfs.stored.actions import DELETED, DIFFERS, OVERWRITTEN, RESTORED, SKIPPED, UNCHANGED
+from aspenfs.stored.job import HeldReport, PresentRows, Restore, shown
 from aspenfs.vfs.filesystem import FileSystem
 
 _ONLY_WHOLE: Final = (

@@ -1,4 +1,4 @@
-"""Makes the changes to files/ that `files_restore.py` decides on. Copies share the snapshot's chunks.
+"""Makes the changes to files/ that `restore.py` decides on. Copies share the snapshot's chunks.
 
 Each entry is made under a temporary name, which only root can open, and gets its real name when it is
 complete. Entries that must appear together are made in such a directory, a *stage*. So an interrupted restore
@@ -21,12 +21,12 @@ from aspenfs.features.files.core.quotas.rows import limits_of
 from aspenfs.features.files.core.rename import rename
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.units import TEMPORARY
+from aspenfs.features.files.stored.diff import Entry, entry_at, paired_entries
+from aspenfs.features.files.stored.reader import FilesReader, OldFiles
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.features.snapshots.core.actions import DELETED
-from aspenfs.features.snapshots.service.files_diff import Entry, entry_at, paired_entries
-from aspenfs.features.snapshots.service.job import HeldReport, PresentRows, Report, Restore, rows_below
-from aspenfs.features.snapshots.tree.files import FilesReader, OldFiles
 from aspenfs.limits import MIB
+from aspenfs.stored.actions import DELETED
+from aspenfs.stored.job import HeldReport, PresentRows, Report, Restore, rows_below
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 from aspenfs.vfs.tree import Invalidation, Tree

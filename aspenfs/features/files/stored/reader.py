@@ -1,8 +1,9 @@
-"""Shows files/ as it was at a snapshot. Set-ID bits, capabilities and the numbers of devices are hidden."""
+"""Reads files/ from a stored state. A snapshot hides set-ID bits, capabilities and the numbers of devices."""
 
 import os
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
@@ -14,9 +15,10 @@ from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import to_attr
 from aspenfs.features.files.tree.open_files import OpenInode
-from aspenfs.features.snapshots.tree.nodes import Node
-from aspenfs.state_machine.as_of import AsOf, Span
+from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Span
 from aspenfs.state_machine.types import prefix_end
+from aspenfs.stored.nodes import Node
+from aspenfs.stored.reader import Entry
 from aspenfs.vfs.permissions import SET_IDS
 from aspenfs.vfs.tree import Caller, OpenFile
 
@@ -56,6 +58,21 @@ class FilesReader:
         if not inode.flags & layout.HAS_XATTRS:
             return {}
         return {key[11:]: row.value for key, row in self.store.range(*span_of(layout.xattr_key(ino, b"")))}
+
+    def entry(self, name: bytes = KIND, ino: int = layout.ROOT) -> Entry:
+        try:
+            inode = self.inode(ino)
+        except errors.NotFound:
+            raise errors.NotFound(f"the backup has no inode for {os.fsdecode(name)}") from None
+        attr, xattrs = to_attr(ino, inode), list(self.xattrs(ino, inode).items())
+        extents = partial(self.content.extents, ino, 0, attr.size)
+        return Entry(name, attr, partial(self._entries, ino), extents, self.target(ino), xattrs)
+
+    def _entries(self, parent: int) -> Iterator[Entry]:
+        start, end = span_of(layout.dirent_key(parent, b""))
+        while page := self.store.range(start, end, limit=PAGE_ROWS):
+            yield from (self.entry(key[11:], layout.DIRENT.unpack(row.value)[0]) for key, row in page)
+            start = page[-1][0] + b"\0"
 
     async def read(self, ino: int, offset: int, size: int, file_size: int) -> bytes:
         try:

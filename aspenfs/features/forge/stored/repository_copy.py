@@ -13,7 +13,6 @@ from aspenfs.features.forge.core.lfs.objects import read_object
 from aspenfs.features.forge.core.policy import RepositorySettings, pack_settings
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.snapshots.service.job import Restore, rows_below
 from aspenfs.limits import TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.snapshots import NAMED
 from aspenfs.state_machine.types import (
@@ -25,6 +24,7 @@ from aspenfs.state_machine.types import (
     compare_value,
     put,
 )
+from aspenfs.stored.job import Restore, rows_below
 
 _PAGE_ROWS: Final = 32  # a value may have 1 MiB
 _ROW_BYTES: Final = 32  # of an operation, besides key and value

@@ -8,11 +8,10 @@ from typing import Any, Final, Protocol
 import trio
 
 from aspenfs.control.command import Call
-from aspenfs.features.snapshots.core.actions import UNCHANGED
-from aspenfs.features.snapshots.core.catalog import Snapshot
-from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Rows, Span
+from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Rows, Snapshot, Span
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record, prefix_end
+from aspenfs.stored.actions import UNCHANGED
 
 _TURN_S: Final = 0.005  # of work, before other tasks run
 _BEAT_S: Final = 0.25  # between two items, which also keep the client from timing out

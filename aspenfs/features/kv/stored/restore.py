@@ -7,9 +7,14 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.features.kv.stored.reader import KIND
 from aspenfs.features.kv.tree.attributes import ATIME, CTIME, MTIME, OPENED
 from aspenfs.features.kv.tree.key_space import MARKERS
-from aspenfs.features.snapshots.core.actions import (
+from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
+from aspenfs.stored.actions import (
     ADDED,
     DELETED,
     DIFFERS,
@@ -21,12 +26,7 @@ from aspenfs.features.snapshots.core.actions import (
     SKIPPED,
     UNCHANGED,
 )
-from aspenfs.features.snapshots.service.job import Diff, PresentRows, Restore, paired, rows_below, shown
-from aspenfs.features.snapshots.tree.keys import KIND
-from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
-from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
+from aspenfs.stored.job import Diff, PresentRows, Restore, paired, rows_below, shown
 from aspenfs.vfs.values import paths
 
 _PAGE_ROWS: Final = 32  # a value may have 1 MiB
@@ -50,7 +50,7 @@ def _path(key: bytes) -> bytes:
 
 
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
-    """Whether two rows are equal but for the times that no user has set, as `files_diff.is_same` has it."""
+    """Whether two rows are equal but for the times that no user has set, as in files/."""
     ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 

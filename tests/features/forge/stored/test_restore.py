@@ -13,12 +13,12 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.objects.pack_format import name_of
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.repositories import ABANDONED_NS
+from aspenfs.features.forge.stored.restore import RepositoriesRestore
 from aspenfs.features.snapshots.core.catalog import Catalog
-from aspenfs.features.snapshots.service.job import Report, Restore
-from aspenfs.features.snapshots.service.repositories_restore import RepositoriesRestore
 from aspenfs.state_machine import snapshots
 from aspenfs.state_machine.state import internal
 from aspenfs.state_machine.types import prefix_end
+from aspenfs.stored.job import Report, Restore
 from tests.support.forge.hosted import Hosted, in_trio
 from tests.support.forge.packs import commit_of, hex_of
 

@@ -12,10 +12,10 @@ import trio
 from aspenfs import errors
 from aspenfs.control.command import Call
 from aspenfs.features.files.core.units import TEMPORARY
+from aspenfs.features.files.stored.reader import OldFiles
+from aspenfs.features.files.stored.restore import FilesRestore
 from aspenfs.features.snapshots.core.catalog import Catalog
-from aspenfs.features.snapshots.service.files_restore import FilesRestore
-from aspenfs.features.snapshots.service.job import Report, Restore
-from aspenfs.features.snapshots.tree.files import OldFiles
+from aspenfs.stored.job import Report, Restore
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import SetAttr
 from tests.support.coherence.hosts import run

@@ -6,10 +6,7 @@ from aspenfs.features.forge.core import policy_file, rows
 from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
 from aspenfs.features.forge.core.tracker.issue_store import read_item
-from aspenfs.features.forge.tree.browse.issues import item_name
-from aspenfs.features.snapshots.core.actions import ADDED, MODIFIED, REMOVED, RENAMED
-from aspenfs.features.snapshots.service.job import Diff, PagedRows, paired, rows_below
-from aspenfs.features.snapshots.service.repositories import (
+from aspenfs.features.forge.stored.subjects import (
     DESCRIPTION,
     ITEM_FOLDERS,
     POLICY,
@@ -18,6 +15,9 @@ from aspenfs.features.snapshots.service.repositories import (
     path_of,
     subject_of,
 )
+from aspenfs.features.forge.tree.browse.issues import item_name
+from aspenfs.stored.actions import ADDED, MODIFIED, REMOVED, RENAMED
+from aspenfs.stored.job import Diff, PagedRows, paired, rows_below
 
 
 async def diff(job: Diff) -> None:

@@ -21,16 +21,9 @@ from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import ScratchRepository
-from aspenfs.features.snapshots.core.actions import (
-    DELETED,
-    DIFFERS,
-    OVERWRITTEN,
-    RESTORED,
-    SKIPPED,
-    UNCHANGED,
-)
-from aspenfs.features.snapshots.service.job import PresentRows, Restore, shown
-from aspenfs.features.snapshots.service.repositories import (
+from aspenfs.features.forge.stored.reader import KIND, old_forge
+from aspenfs.features.forge.stored.repository_copy import RepositoryCopy
+from aspenfs.features.forge.stored.subjects import (
     DESCRIPTION,
     HEAD,
     POLICY,
@@ -40,8 +33,8 @@ from aspenfs.features.snapshots.service.repositories import (
     path_of,
     subject_of,
 )
-from aspenfs.features.snapshots.service.repository_copy import RepositoryCopy
-from aspenfs.features.snapshots.tree.repositories import KIND, old_forge
+from aspenfs.stored.actions import DELETED, DIFFERS, OVERWRITTEN, RESTORED, SKIPPED, UNCHANGED
+from aspenfs.stored.job import PresentRows, Restore, shown
 
 _REFUSALS: Final = errors.NotPermitted, errors.AlreadyExists, errors.InvalidArgument, errors.Stale
 _BEAT_S: Final = 0.25

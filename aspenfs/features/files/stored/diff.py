@@ -7,10 +7,10 @@ from typing import NamedTuple
 from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.directory_paths import subdirectory_path
-from aspenfs.features.snapshots.core.actions import ADDED, MODIFIED, REMOVED, RENAMED
-from aspenfs.features.snapshots.service.job import Diff, PagedRows, Report, paired, rows_below, shown
-from aspenfs.features.snapshots.tree.files import KIND, FilesReader
+from aspenfs.features.files.stored.reader import KIND, FilesReader
 from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.stored.actions import ADDED, MODIFIED, REMOVED, RENAMED
+from aspenfs.stored.job import Diff, PagedRows, Report, paired, rows_below, shown
 
 
 class Entry(NamedTuple):

@@ -1,16 +1,19 @@
-"""Shows kv/ as it was at a snapshot, by the rules of `features/kv/tree/`."""
+"""Reads kv/ from a stored state, by the rules of `features/kv/tree/`."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import no_pause
 from aspenfs.features.kv.tree import attributes, listing
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.features.snapshots.tree.nodes import Node
-from aspenfs.state_machine.as_of import AsOf, Unfinished
+from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Unfinished
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Record
+from aspenfs.stored.nodes import Node
+from aspenfs.stored.reader import Entry, inline_extent
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import Caller, OpenFile
 from aspenfs.vfs.values.paths import name_bytes_min
@@ -18,7 +21,20 @@ from aspenfs.vfs.values.paths import name_bytes_min
 KIND: Final = b"kv"
 
 
-class OldKeys:
+class KeysReader:
+    def __init__(self, space: KeySpace, pause: Callable[[], Awaitable[None]] = no_pause) -> None:
+        self.space, self.rows, self._pause = space, space.store, pause
+
+    async def whole(self, read: Callable[[], Node]) -> Node:
+        """Repeats a read of a snapshot's rows until it finishes."""
+        while True:
+            try:
+                return read()
+            except Unfinished:
+                await self._pause()
+
+
+class OldKeys(KeysReader):
     """The `Part` for kv/. A node's key is that of its row; for a directory, that which its marker would have.
     `rows` must pause, and `time_ns` is the snapshot's time.
     """
@@ -26,8 +42,7 @@ class OldKeys:
     def __init__(
         self, rows: AsOf, live: KeySpace, time_ns: int, pause: Callable[[], Awaitable[None]]
     ) -> None:
-        self.rows, self._pause = rows, pause
-        self.space = KeySpace(rows.as_store, live.clock, live.uid, live.gid)
+        super().__init__(KeySpace(rows.as_store, live.clock, live.uid, live.gid), pause)
         self.space.started_ns = time_ns
 
     async def root(self) -> Node:
@@ -37,11 +52,7 @@ class OldKeys:
         """Raises NotFound if there is no such key or directory."""
         if key.startswith(KEYS):
             return KeyFile(self, key)
-        while True:
-            try:
-                return KeyDirectory(self, key.removeprefix(MARKERS))
-            except Unfinished:
-                await self._pause()
+        return await self.whole(lambda: KeyDirectory(self, key.removeprefix(MARKERS)))
 
 
 def _xattrs(record: Record | None) -> Mapping[bytes, bytes]:
@@ -51,7 +62,7 @@ def _xattrs(record: Record | None) -> Mapping[bytes, bytes]:
 
 
 class KeyFile(Node):
-    def __init__(self, keys: OldKeys, key: bytes) -> None:
+    def __init__(self, keys: KeysReader, key: bytes) -> None:
         self._rows, self._key, self.place = keys.rows, key, (keys.rows.revision, KIND, key)
         self.attr = attributes.file_attr(0, self._record(), keys.space.uid, keys.space.gid)
 
@@ -69,20 +80,27 @@ class KeyFile(Node):
     def xattrs(self) -> Mapping[bytes, bytes]:
         return _xattrs(self._record())
 
+    def entry(self, name: bytes) -> Entry:
+        record = self._record()
+        own = [pair for pair in _xattrs(record).items() if not pair[0].startswith(b"user.aspen.")]
+        target = record.value if attributes.is_symlink(record) else b""
+        return Entry(name, self.attr, tuple, lambda: [inline_extent(record.value)], target, own)
+
 
 class KeyDirectory(Node):
-    def __init__(self, keys: OldKeys, prefix: bytes) -> None:
+    def __init__(self, keys: KeysReader, prefix: bytes) -> None:
         self._keys, self.place = keys, (keys.rows.revision, KIND, MARKERS + prefix)
         self._inode = DirectoryInode(0, prefix, name_bytes_min(prefix))
         self.attr = keys.space.directory_attr(self._inode)
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
+        return await self._keys.whole(lambda: self._child(name))
+
+    def _child(self, name: bytes) -> "KeyDirectory | KeyFile":
         key, prefix = self._keys.space.try_child(self._inode, name) or (None, None)
-        try:
-            if prefix is not None:
-                return await self._keys.node(MARKERS + prefix)
-        except errors.NotFound:
-            pass
+        if prefix is not None:
+            with suppress(errors.NotFound):
+                return KeyDirectory(self._keys, prefix)
         if key is None:
             raise errors.NotFound(name)
         return KeyFile(self._keys, KEYS + key)
@@ -97,3 +115,12 @@ class KeyDirectory(Node):
 
     def xattrs(self) -> Mapping[bytes, bytes]:
         return _xattrs(self._keys.space.marker(self._inode.prefix))
+
+    def entry(self, name: bytes = KIND) -> Entry:
+        return Entry(name, self.attr, self._entries)
+
+    def _entries(self) -> Iterator[Entry]:
+        behind = (None,)
+        while behind:
+            names, behind = self.list_names(behind, PAGE_ROWS)
+            yield from (self._child(name).entry(name) for name in names)

@@ -13,8 +13,8 @@ CACHED_S: Final = 600.0  # nothing below a snapshot's name changes, and a deleti
 
 
 class Node:
-    """A file or directory that never changes. `tree.py` passes the kernel's calls to it, and fills in the
-    number of `attr`.
+    """A file or directory that never changes. `SnapshotsTree` passes the kernel's calls to it, and fills in
+    the number of `attr`.
     """
 
     place: Place

@@ -10,8 +10,8 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.names import SUFFIX
-from aspenfs.features.snapshots.service.job import PagedRows, Report, rows_below, shown
-from aspenfs.features.snapshots.tree.repositories import KIND
+from aspenfs.features.forge.stored.reader import KIND
+from aspenfs.stored.job import PagedRows, Report, rows_below, shown
 
 HEAD, REFS, POLICY, DESCRIPTION = b"HEAD", b"refs", b"policy.toml", b"description"
 ITEM_FOLDERS: Final = {"issue": b"issues", "patch": b"patches"}

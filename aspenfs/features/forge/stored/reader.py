@@ -21,8 +21,8 @@ from aspenfs.features.forge.tree.folders import RepositoryFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import ForgeNode
 from aspenfs.features.forge.tree.tree import ForgeTree
-from aspenfs.features.snapshots.core.catalog import Snapshot
-from aspenfs.features.snapshots.tree.nodes import Node
+from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.stored.nodes import Node
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
 
 KIND: Final = b"forge"

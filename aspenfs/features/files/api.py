@@ -1,0 +1,91 @@
+"""What files/ offers to other features: its stored states, its exports, and the locks of this mount."""
+
+from collections.abc import Awaitable
+from typing import Final
+
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core import units as units
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.stored.diff import FilesDiff
+from aspenfs.features.files.stored.reader import KIND, FilesReader, OldFiles
+from aspenfs.features.files.stored.restore import FilesRestore
+from aspenfs.features.files.tree.open_files import OpenInode
+from aspenfs.features.files.tree.scope import FilesScope as FilesScope
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.resources import Resources
+from aspenfs.file_locks.manager import Locks
+from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.stored.job import Diff, Restore
+from aspenfs.stored.reader import BackupState, Entry, StateReader, TreeSupport
+from aspenfs.vfs.tree import OpenFile
+
+# The prefixes of the rows that end with a mount, and of those that make the trash expire.
+ROWS_OF_MOUNTS: Final = (
+    layout.SESSION_PREFIX,
+    layout.HOLD_PREFIX,
+    layout.LOCK_PREFIX,
+    layout.KEPT_LOCKS_PREFIX,
+)
+ROWS_OF_TRASH: Final = layout.RETENTION_KEY, layout.TRASH_PREFIX
+
+
+def _backup(state: BackupState) -> Entry:
+    return FilesReader(Volume(state.store, state.chunks, state.clock)).entry()
+
+
+def _snapshots(resources: Resources) -> TreeSupport:
+    tree, volume = resources.part(FilesTree), resources.volume
+
+    def part(snapshot: Snapshot) -> OldFiles:
+        return OldFiles(snapshot.reader(resources.store), volume)
+
+    def diff(job: Diff) -> Awaitable[None]:
+        return FilesDiff(job, part(job.earlier), part(job.later) if job.later else FilesReader(volume)).run()
+
+    def restore(job: Restore) -> Awaitable[None]:
+        assert resources.filesystem is not None
+        return FilesRestore(job, part(job.snapshot), tree, resources.filesystem).run()
+
+    return TreeSupport(part, diff, restore)
+
+
+READER: Final = StateReader(KIND, (layout.INODE_PREFIX[:2],), _backup, _snapshots)
+
+
+def live_reader(resources: Resources) -> FilesReader:
+    return FilesReader(resources.part(FilesTree).volume)
+
+
+def scope(resources: Resources) -> FilesScope:
+    return FilesScope(resources.part(FilesTree))
+
+
+def locks(resources: Resources) -> Locks:
+    return resources.part(FilesTree).locks
+
+
+def inode_number(resources: Resources, ino: int) -> int:
+    """Returns the number that `ls -i` shows for an inode."""
+    return resources.part(FilesTree).mount.inode_of(ino)
+
+
+def runs_maintenance(resources: Resources) -> bool:
+    """Returns whether this is the one mounted node that does the cluster's periodic work."""
+    return resources.part(FilesTree).orphans.runs_maintenance
+
+
+async def settle(resources: Resources) -> None:
+    """Waits until every change that has returned on any node is committed."""
+    tree = resources.part(FilesTree)
+    await tree.gate.sync()
+    await tree.volume.delegations.ask_all()
+
+
+async def commit_file(file: OpenFile, *, uploads: bool) -> None:
+    """Commits the changes through a file. Raises the error of a lost one, and keeps it for fsync(2)."""
+    if not isinstance(file, OpenInode):
+        await file.sync(False)
+        return
+    await (file.commit() if uploads else file.gate.sync())
+    if error := file.gate.find_error(file.ino, file.errors_seen):
+        raise error

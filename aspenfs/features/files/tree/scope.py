@@ -1,0 +1,81 @@
+"""The `Scope` by which client mounts reach a part of files/."""
+
+import stat
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.vfs.scopes import ExportedPath
+from aspenfs.vfs.tree import Invalidation, Step
+
+_DEPTH_MAX: Final = 4096  # of directories below an exported one; each call walks them
+
+
+class FilesScope:
+    """An inode of files/ is described by its number. Only a directory records its parent, so a file that is
+    moved out of an export stays within reach of the clients that have its ticket, like an open file.
+    """
+
+    def __init__(self, tree: FilesTree) -> None:
+        self.tree, self._store = tree, tree.store
+        self._last_walk: tuple[object, dict[ExportedPath, bool]] = None, {}
+
+    async def root(self, path: ExportedPath) -> int:
+        await self.tree.before_path(self.steps(path), ())
+        ino = self._root(path)
+        if ino is None:
+            raise errors.NotFound(f"{path} is not a directory")
+        return ino
+
+    def _root(self, path: ExportedPath) -> int | None:
+        steps = self.steps(path)
+        if len(steps) < len(path.names):
+            return None
+        return steps[-1][2] if steps else layout.ROOT
+
+    def steps(self, path: ExportedPath) -> list[Step]:
+        steps, parent = list[Step](), layout.ROOT
+        for name in path.names:
+            row = self._store.get(layout.dirent_key(parent, name))
+            ino, kind = (0, 0) if row is None else layout.DIRENT.unpack(row.value)
+            if kind != layout.DIRECTORY:
+                break
+            steps.append((parent, name, ino))
+            parent = ino
+        return steps
+
+    def contains(self, path: ExportedPath, ino: int) -> bool:
+        try:
+            inode = self.tree.volume.inode(ino)
+        except errors.NotFound:
+            return True  # nothing is left of it but its last attributes
+        if not stat.S_ISDIR(inode.mode) or not inode.nlink:
+            return True
+        root = self._root(path)
+        for _ in range(_DEPTH_MAX):
+            if ino in (root, layout.ROOT):
+                return ino == root
+            try:
+                ino, inode = inode.parent, self.tree.volume.inode(inode.parent)
+            except errors.NotFound:
+                return False
+        raise errors.NameTooLong(f"a client reaches {_DEPTH_MAX} levels of directories")
+
+    def contains_at(self, change: Invalidation, path: ExportedPath, ino: int) -> bool:
+        """Like `contains`, for the directory of a change. It walks once for all clients that are told."""
+        if self._last_walk[0] is not change:
+            self._last_walk = change, {}
+        found = self._last_walk[1]
+        if path not in found:
+            found[path] = False
+            with suppress(errors.AspenError):
+                found[path] = self.contains(path, ino)
+        return found[path]
+
+    def describe(self, ino: int) -> bytes:
+        return ino.to_bytes(6, "big")
+
+    def resolve(self, description: bytes) -> int:
+        return int.from_bytes(description, "big")

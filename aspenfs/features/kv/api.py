@@ -1,0 +1,38 @@
+"""What kv/ offers to other features: its stored states, its exports, and the parts of etcd's API."""
+
+from typing import Final
+
+from aspenfs.features.kv.service.rpc import KeyChanges as KeyChanges
+from aspenfs.features.kv.service.rpc import key_range as key_range
+from aspenfs.features.kv.service.rpc import kv_commands as kv_commands
+from aspenfs.features.kv.stored import restore
+from aspenfs.features.kv.stored.reader import KIND, KeyDirectory, KeysReader, OldKeys
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.scope import KvScope as KvScope
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.features.resources import Resources
+from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.stored.reader import NO_OWNER, BackupState, Entry, StateReader, TreeSupport
+from aspenfs.vfs.fronts import Fronts
+
+
+def _snapshots(resources: Resources) -> TreeSupport:
+    store, space = resources.store, resources.part(KVTree).space
+
+    def part(snapshot: Snapshot) -> OldKeys:
+        rows = snapshot.reader(store, pauses=True)
+        return OldKeys(rows, space, snapshot.time_ns, resources.chunks.yield_to_loop)
+
+    return TreeSupport(part, restore.diff, lambda job: restore.KeysRestore(job, store).run())
+
+
+def _backup(state: BackupState) -> Entry:
+    return KeyDirectory(KeysReader(KeySpace(state.store, state.clock, NO_OWNER, NO_OWNER)), b"").entry()
+
+
+READER: Final = StateReader(KIND, (KEYS, MARKERS), _backup, _snapshots)
+
+
+def scope(resources: Resources, fronts: Fronts) -> KvScope:
+    return KvScope(resources.part(KVTree), fronts)

@@ -1,0 +1,106 @@
+"""The `Scope` by which client mounts reach a part of kv/."""
+
+import hashlib
+import stat
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.kv.tree import provisional
+from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.vfs.fronts import Fronts
+from aspenfs.vfs.scopes import ExportedPath
+from aspenfs.vfs.tree import Invalidation, Step, Tree
+
+
+class KvScope:
+    """A directory of kv/ is described by its prefix, a file by its key and the creation of that key. A
+    provisional file is described by its plan and its owner, so that another member can create the key.
+
+    It is also a `Front` that holds the directories above the exported ones, since the tree finds the
+    invalidations of a key by a walk from its root.
+    """
+
+    def __init__(self, tree: KVTree, fronts: Fronts) -> None:
+        self.tree, self._space, self._fronts = tree, tree.space, fronts
+        self._prefixes: dict[bytes, bytes] = {}  # by exported path
+
+    async def root(self, path: ExportedPath) -> int:
+        ino = self.tree.root
+        for name in path.names:
+            self._fronts.hold(self, self.tree, ino)
+            attr = await self.tree.lookup(ino, name)
+            if not stat.S_ISDIR(attr.mode):
+                raise errors.NotFound(f"{path} is not a directory")
+            ino = attr.ino
+        return ino
+
+    def steps(self, path: ExportedPath) -> list[Step]:
+        return []
+
+    def _prefix(self, path: ExportedPath) -> bytes:
+        if path.path not in self._prefixes:
+            directory = self._space.inodes.root
+            for name in path.names:
+                prefix = self._space.child(directory, name).directory
+                if prefix is None:
+                    raise errors.NotFound(f"{path} is not a directory")
+                directory = self._space.directory_inode(prefix)
+            self._prefixes[path.path] = directory.prefix
+        return self._prefixes[path.path]
+
+    def contains(self, path: ExportedPath, ino: int) -> bool:
+        inode, prefix = self._space.inodes.by_ino.get(ino), self._prefix(path)
+        if isinstance(inode, DirectoryInode):
+            return inode.prefix.startswith(prefix)
+        # The key `a` is the file %value in the directory a/.
+        return inode is not None and (inode.key is None or (inode.key + b"/").startswith(KEYS + prefix))
+
+    def removed_bytes(self, ino: int) -> int:
+        """Returns the size of a removed key, whose last content stays in memory while its inode is used."""
+        inode = self._space.inodes.by_ino.get(ino)
+        if not isinstance(inode, FileInode) or inode.orphan is None:
+            return 0
+        parts = inode.orphan.value, *inode.orphan.attributes.values()
+        return sum(len(part) for part in parts if not isinstance(part, int))
+
+    def describe(self, ino: int) -> bytes:
+        inodes = self._space.inodes
+        inode = inodes.by_ino.get(ino)
+        if isinstance(inode, DirectoryInode) and inodes.directories.get(inode.prefix) is inode:
+            return b"d" + inode.prefix
+        if isinstance(inode, FileInode) and inode.key is not None and inodes.files.get(inode.key) is inode:
+            target = b"" if inode.target is None else b"l" + inode.target
+            return b"f" + inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
+        if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
+            plan, attributes = inode.plan, inode.orphan.attributes.items()
+            numbers = {name: value for name, value in attributes if isinstance(value, int)}
+            return b"p" + bytes(msgpack.packb((plan[1:], numbers)))  # its place gives the key
+        return b""
+
+    def resolve(self, description: bytes) -> int:
+        if description.startswith(b"d"):
+            return self._space.directory_inode(description[1:]).ino
+        if description.startswith(b"p"):
+            fields, attributes = msgpack.unpackb(description[1:])
+            return provisional.plan_again(self._space, Plan(b"", *fields), attributes).ino
+        key = description[17:]
+        if (record := self._space.store.get(key)) is not None:
+            is_new = key not in self._space.inodes.files
+            ino = self._space.inodes.file(key, record).ino
+            if self.describe(ino) == description:
+                return ino
+            if is_new:
+                self.tree.forgotten(ino)
+        raise errors.Stale("this key was deleted or renamed")
+
+    def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
+        pass
+
+    def invalidate_all(self) -> None:
+        pass
+
+    def inode_changed(self, tree: Tree, ino: int) -> None:
+        pass

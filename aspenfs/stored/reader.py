@@ -1,0 +1,61 @@
+"""The reader that a feature offers for its rows in a stored state: nodes for .snapshots, and entries for the
+extraction from a backup. An entry reads no chunk: its content is a list of extents.
+"""
+
+import stat
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+from aspenfs.chunks.core.extents import Extent
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.seams import Clock
+from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.store import Store
+from aspenfs.stored.job import Diff, Restore
+from aspenfs.stored.nodes import Part
+from aspenfs.vfs.tree import Attr
+
+NO_OWNER: Final = -1  # as chown(2) takes it
+
+
+class Entry(NamedTuple):
+    """A file, directory, link or special file. `target` is that of a symbolic link."""
+
+    name: bytes
+    attr: Attr
+    children: Callable[[], Iterable["Entry"]] = tuple
+    extents: Callable[[], Iterable[Extent]] = tuple
+    target: bytes = b""
+    xattrs: Sequence[tuple[bytes, bytes]] = ()
+
+
+def inline_extent(data: bytes) -> Extent:
+    return Extent(0, len(data), data, 0, b"")
+
+
+class TreeSupport(NamedTuple):
+    part: Callable[[Snapshot], Part]
+    diff: Callable[[Diff], Awaitable[None]]
+    restore: Callable[[Restore], Awaitable[None]]
+
+
+class BackupState(NamedTuple):
+    """The rows of a backup. What has no time of its own gets `time_ns`."""
+
+    store: Store
+    chunks: RefcountedChunks
+    clock: Clock
+    time_ns: int
+
+    def attr(self, mode: int, size: int) -> Attr:
+        return Attr(0, mode, 1, NO_OWNER, NO_OWNER, 0, size, 0, self.time_ns, self.time_ns, self.time_ns)
+
+    def directory(self, name: bytes, children: Callable[[], Iterable[Entry]], mode: int = 0o755) -> Entry:
+        return Entry(name, self.attr(stat.S_IFDIR | mode, 0), children)
+
+
+class StateReader(NamedTuple):
+    name: bytes  # of the tree
+    prefixes: tuple[bytes, ...]  # of the rows that it reads
+    backup: Callable[[BackupState], Entry]  # returns the root
+    snapshots: Callable[[Any], TreeSupport]  # gets the caller's `Resources`
