@@ -44,11 +44,11 @@ async def test_users_keep_their_own_rights_when_caches_and_table_are_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, limit in (
-        ("policy_store.POLICIES_KEPT", 1),
-        ("policy_store.ACLS_KEPT", 1),
-        ("users.USERS_MAX", 3),
+        ("policies.policy_store.POLICIES_KEPT", 1),
+        ("policies.policy_store.ACLS_KEPT", 1),
+        ("logins.users.USERS_MAX", 3),
     ):
-        monkeypatch.setattr(f"aspenfs.access.core.logins.{name}", limit)
+        monkeypatch.setattr(f"aspenfs.access.core.{name}", limit)
     secrets = await Secrets().init()
     for uid in (1, 2):
         policy = f'path "secret/data/{uid}" {{ capabilities = ["create", "update"] }}'
