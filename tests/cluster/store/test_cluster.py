@@ -178,7 +178,8 @@ def test_all_stopped_and_started_again_have_everything(tmp_path: Path) -> None:
         async with store_cluster(tmp_path) as cluster:
             for number in range(20):
                 await cluster.stores[1 + number % 3].txn([], [put(b"k/%d" % number, b"x")])
-            revision = max(store.revision for store in cluster.stores.values())
+            # A restarted leader has only its state for a follower that lags, and nobody fetches it here.
+            revision = max([await store.barrier() for store in cluster.stores.values()])
             for node in list(cluster.stores):
                 await cluster.stop(node)
             for node in (1, 2, 3):
