@@ -3,6 +3,7 @@
 import itertools
 import os
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from tests.support.mount import forking
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.fleets import Fleet, exporting_cluster
-from tests.support.mount.mounting import Mount
+from tests.support.mount.mounting import ROOT, Mount
 from tests.support.mount.networks import Network, usable_network
 from tests.support.mount.on_client import ON_CLIENT, is_left_out
 from tests.support.mount.places import Place, ext4_directory
@@ -47,6 +48,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.fixture(scope="session", autouse=True)
 def fork_server() -> Iterator[None]:
     with forking.serving():
+        # Without the server every test still passes, only much more slowly.
+        command = [sys.executable, "-m", "aspenfs.cli.mount"]
+        assert forking.forked(command, {"PYTHONPATH": str(ROOT)}) != command
         yield
 
 

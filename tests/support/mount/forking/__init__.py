@@ -32,7 +32,7 @@ _sockets: dict[str, str] = {}  # of the running servers, by PYTHONPATH
 
 
 @contextmanager
-def serving(source: Path = _HERE.parents[2]) -> Iterator[None]:
+def serving(source: Path = _HERE.parents[3]) -> Iterator[None]:
     """Runs a server for the package in `source`, which may be an earlier release, unless one runs already."""
     if str(source) in _sockets:
         yield
