@@ -6,6 +6,7 @@ A feature that requires "access" gets it by `resources.part(AccessCore)`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from aspenfs.host.problem import ClusterProblem
 
 LOOK_S: Final = 10  # between two looks whether anything is due
+_DENIALS_S: Final = 2  # until a `deny` that its own request has not copied holds for local users
 _LOGIN: Final = "aspenfs.access.cli.login"
 
 
@@ -160,11 +162,18 @@ async def _run(resources: Resources, core: AccessCore) -> None:
 
     from aspenfs.access.core.maintenance import SecretsMaintenance
     from aspenfs.access.service.audit.copies import copy_records
+    from aspenfs.host.periodic import repeat
+
+    async def publish_denials() -> None:
+        if core.seal.is_open:
+            with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
+                await core.denials.publish()
 
     log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(core)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_trail(core).run)
+        nursery.start_soon(repeat, _DENIALS_S, publish_denials)
         nursery.start_soon(copy_records, core, _trail(core).batches, _trail(core).copy_problems)
         while True:
             await trio.sleep(LOOK_S)

@@ -15,11 +15,14 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import routes
 from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
+from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject, decide
 from aspenfs.access.core.engine_types import EngineType
 from aspenfs.access.core.executor import Executor, run_inline
 from aspenfs.access.core.identity.people import Accounts, People, no_accounts
+from aspenfs.access.core.local_subjects import LocalSubjects
 from aspenfs.access.core.logins.method import Fetch, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.policies.denials import SOURCE_PATHS, Denials
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import (
     JSON,
@@ -92,6 +95,9 @@ class AccessCore:
         self.status = SystemStatus(self.seal, clock, node)
         self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
         self._opened: tuple[bytes, UnsealedCore] | None = None
+        self._hashed: Callable[[str], str] | None = None
+        self.local = LocalSubjects(store, clock, host, owner, accounts, self._record)
+        self.denials = Denials(store, self.opened)
 
     def register(self, engine_types: Mapping[str, EngineType]) -> None:
         """Adds types of engines that can be mounted. Call it before the node is unsealed."""
@@ -120,6 +126,11 @@ class AccessCore:
             self._opened = realm, opened
         return self._opened[1]
 
+    async def _prepared(self) -> UnsealedCore:
+        await self.seal.prepare()
+        self._hashed = await self.opened().path_hashes.load()
+        return self.opened()
+
     def _system(self) -> SystemEngine:
         return SystemEngine(
             self.store,
@@ -134,7 +145,7 @@ class AccessCore:
 
     async def close(self) -> None:
         """Seals this node and drops everything that the engines have cached, including private keys."""
-        self._opened = None
+        self._opened = self._hashed = None
         await self.seal.seal(by_request=True)
 
     async def request(
@@ -187,6 +198,15 @@ class AccessCore:
             entry.identified(known)
         return entry
 
+    def _record(self, decision: Decision) -> None:
+        """Writes a decision to the audit trail."""
+        known = decision.subject.identity
+        who = CallerCredentials(None, known.uid, known.gid, known.pid, known.remote)
+        if self._hashed is not None:
+            with self._entry(who, decision.action, self._hashed(decision.path), known) as entry:
+                if not decision.is_allowed:
+                    entry.add(result=errors.AccessDenied.__name__)
+
     async def _answer_sealed(
         self, caller: CallerCredentials, operation: SecretsOperation, path: str, data: JSON, wrap_ttl_s: int
     ) -> SecretsResponse:
@@ -212,13 +232,15 @@ class AccessCore:
             identity = await self._identify(opened, caller, entry, is_use=not target.is_preflight)
             if operation is SecretsOperation.UPDATE and await target.creates():
                 operation = SecretsOperation.CREATE
-            target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s)
+            target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s, identity)
         if target.is_open and target.mount.type in METHODS:
             login = partial(opened.logins.login, entry, target.mount) if target.is_login else None
             answer = partial(target.handle, operation, data, identity, login)
             response = await opened.logins.attempt(entry, target.mount, identity, answer)
         else:
             response = await target.handle(operation, data, identity)
+        if path.startswith(SOURCE_PATHS) and operation not in (SecretsOperation.READ, SecretsOperation.LIST):
+            await self.denials.publish()
         response = await opened.leases.begin(response, target.mount.path, path, identity)
         if not target.can_be_wrapped:
             return _unwrapped(response, wrap_ttl_s)
@@ -240,13 +262,23 @@ class AccessCore:
         if caller.uid is None or caller.gid is None:
             raise errors.AccessDenied("permission denied: show a token")
         uid = 0 if caller.uid == self.owner else caller.uid
-        known = await opened.users.identify(uid, caller.gid, caller.pid, self.host())
-        if (person := await opened.people.of_user(uid, caller.gid)) is not NOBODY:
-            known = replace(known, entity=person.name_for(known.entity), person=person)
-            if entry is not None:
-                entry.identified(known)
-            check_enabled(person)
+        known = await _user_identity(opened, uid, caller.gid, caller.pid, self.host())
+        if entry is not None:
+            entry.identified(known)
+        check_enabled(known.person)
         return known
+
+    async def subject_of(self, identity: CallerIdentity) -> Subject:
+        """Returns the subject of any identity, also a disabled one. Raises Sealed."""
+        return Subject(identity, await (await self._prepared()).policies.acl(identity), record=self._record)
+
+    async def user_subject(self, uid: int, gid: int, host: str | None = None) -> Subject:
+        """Returns a user's subject in secrets/ on the node `host`, or on this one. Raises Sealed."""
+        opened, uid = await self._prepared(), 0 if uid == self.owner else uid
+        return await self.subject_of(await _user_identity(opened, uid, gid, None, host or self.host()))
+
+    async def _authorizer(self, opened: UnsealedCore, identity: CallerIdentity) -> "Authorizer":
+        return Authorizer(identity, await opened.policies.acl(identity), record=self._record)
 
     async def authorizer(self, caller: CallerCredentials) -> "Authorizer":
         """Authenticates a caller once for many paths. The result is cached until the store changes.
@@ -259,8 +291,7 @@ class AccessCore:
         known, revision = self._authorizers.get(caller), self.store.revision
         if known is not None:
             return known
-        await self.seal.prepare()
-        opened = self.opened()
+        opened = await self._prepared()
         hashed = await opened.path_hashes.load()
         refusal = self._entry(caller, SecretsOperation.READ, hashed("secrets"))
         try:
@@ -285,11 +316,10 @@ class AccessCore:
         Nothing is cached, because a token can expire without any change of the store. The audit trail records
         the attempt as a read of `path`.
         """
-        await self.seal.prepare()
-        opened = self.opened()
+        opened = await self._prepared()
         with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
             identity = await self._identify(opened, caller, entry)
-            return Authorizer(identity, await opened.policies.acl(identity))
+            return await self._authorizer(opened, identity)
 
     async def admit_person(
         self, find: Callable[[People], Awaitable[Person]], proof: str, caller: CallerCredentials, path: str
@@ -299,8 +329,7 @@ class AccessCore:
         It has the policies of the entity and its groups. `proof` stands in the audit trail in place of an
         accessor. Raises Sealed, and AccessDenied if `find` returns NOBODY or a disabled entity.
         """
-        await self.seal.prepare()
-        opened = self.opened()
+        opened = await self._prepared()
         with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
             person = await find(opened.people)
             known = CallerIdentity(name=proof, entity=person.name, remote=caller.remote, person=person)
@@ -308,7 +337,7 @@ class AccessCore:
             if person is NOBODY:
                 raise errors.AccessDenied("permission denied: nobody has this key or name")
             check_enabled(person)
-            return Authorizer(known, await opened.policies.acl(known))
+            return await self._authorizer(opened, known)
 
     async def permit(
         self,
@@ -327,13 +356,12 @@ class AccessCore:
         if self.seal.takeover is not None:
             await self.seal.takeover.wait()
         await self.store.barrier()
-        await self.seal.prepare()
-        opened = self.opened()
+        opened = await self._prepared()
         entry = self._entry(caller, operation, (await opened.path_hashes.load())(path))
         with nullcontext() if is_repeated else entry:
             try:
                 identity = await self._identify(opened, caller, entry, is_use=not is_repeated)
-                authorizer = Authorizer(identity, await opened.policies.acl(identity))
+                authorizer = await self._authorizer(opened, identity)
                 if not allows(authorizer):
                     raise errors.AccessDenied(
                         f"permission denied: no policy allows {operation.value} on {path}"
@@ -349,8 +377,7 @@ class AccessCore:
         It neither writes nor audits. Raises Sealed.
         """
         await self.store.barrier()
-        await self.seal.prepare()
-        opened = self.opened()
+        opened = await self._prepared()
         try:
             return await opened.logins.would_repeat(path, await self._identify(opened, caller, is_use=False))
         except errors.AccessDenied:
@@ -362,6 +389,13 @@ class AccessCore:
         path = (await opened.path_hashes.load())("auth/token/revoke-self")
         with self._entry(CallerCredentials(remote=identity.remote), update, path, identity):
             await opened.tokens.handle(SecretsRequest(update, "revoke-self", {}, identity))
+
+
+async def _user_identity(
+    opened: UnsealedCore, uid: int, gid: int, pid: int | None, host: str
+) -> CallerIdentity:
+    known, person = await opened.users.identify(uid, gid, pid, host), await opened.people.of_user(uid, gid)
+    return known if person is NOBODY else replace(known, entity=person.name_for(known.entity), person=person)
 
 
 def _unwrapped(response: SecretsResponse, wrap_ttl_s: int) -> SecretsResponse:
@@ -402,8 +436,10 @@ class Authorizer:
         acl: Acl,
         entry: Callable[[SecretsOperation, str], AuditScope] = unrecorded,
         send: Callable[[SecretsOperation, str, JSON], Awaitable[SecretsResponse]] = _refuse,
+        record: Callable[[Decision], None] = UNRESTRICTED.record,
     ) -> None:
         self.identity, self._acl, self.record, self._send = identity, acl, entry, send
+        self.subject = Subject(identity, acl, record=record)
 
     async def request(self, operation: SecretsOperation, path: str, data: JSON = NO_DATA) -> SecretsResponse:
         """Sends a request through `AccessCore.request` as this caller, so its current policies apply."""
@@ -416,20 +452,20 @@ class Authorizer:
         return Authorizer(self.identity, self._acl, self.record, send)
 
     def may(self, operation: SecretsOperation, path: str, data: JSON | None = None) -> bool:
-        return self._acl.allows(operation, path, _as_known(operation, data))
+        return decide(self.subject, operation, path, data=_as_known(operation, data)).is_allowed
 
     def may_sudo(self, operation: SecretsOperation, path: str) -> bool:
         """Whether one rule allows both the operation and `sudo`."""
-        return self._acl.allows(operation, path, sudo=True)
+        return decide(self.subject, operation, path, sudo=True).is_allowed
 
     def sudo_paths(self, operation: SecretsOperation) -> list[str]:
         return self._acl.sudo_paths(operation)
 
     def may_freely(self, operation: SecretsOperation, path: str) -> bool:
-        return self._acl.allows_freely(operation, path)
+        return decide(self.subject, operation, path, is_free=True).is_allowed
 
     def may_all(self, operation: SecretsOperation, prefix: str) -> bool:
-        return self._acl.allows_all(operation, prefix)
+        return decide(self.subject, operation, prefix, is_prefix=True).is_allowed
 
     def may_reach(self, path: str) -> bool:
         """Whether the policies allow any operation at `path` or below it."""
@@ -449,13 +485,19 @@ class Authorizer:
     async def check(self, operation: SecretsOperation, path: str) -> None:
         """Raises AccessDenied unless the operation is allowed. Writes an audit record in either case."""
         with self.record(operation, path):
-            self._acl.check(operation, path, _as_known(operation, None))
+            self._check(operation, path)
 
     def require(self, operation: SecretsOperation, path: str) -> None:
         """Raises AccessDenied unless the operation is allowed. Only a refusal is audited."""
         if not self.may(operation, path):
             with self.record(operation, path):
-                self._acl.check(operation, path, _as_known(operation, None))
+                self._check(operation, path)
+
+    def _check(self, operation: SecretsOperation, path: str) -> None:
+        if not (
+            decision := decide(self.subject, operation, path, data=_as_known(operation, None))
+        ).is_allowed:
+            raise decision.refusal()
 
 
 def _as_known(operation: SecretsOperation, data: JSON | None) -> JSON | None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from aspenfs import errors
 from aspenfs.access.core import routes
+from aspenfs.access.core.decision import UNRESTRICTED, Subject, decide
 from aspenfs.access.core.engine_types import SpecialPaths
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.policies.policy import Acl
@@ -49,16 +50,26 @@ class RequestTarget:
             self.is_open = self._engine.is_open(self._below, operation)
             self._needs_sudo = self._engine.needs_sudo(self._below)
 
-    def check(self, acl: Acl, operation: SecretsOperation, data: JSON, wrap_ttl_s: int) -> None:
+    def check(
+        self,
+        acl: Acl,
+        operation: SecretsOperation,
+        data: JSON,
+        wrap_ttl_s: int,
+        caller: CallerIdentity = UNRESTRICTED.identity,
+    ) -> None:
         """Raises AccessDenied unless the policies allow the request."""
         if self.is_preflight:
             return
-        acl.check(operation, self._path, data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s)
+        subject = Subject(caller, acl)  # it records nothing: the request has its own record
+        decide(
+            subject, operation, self._path, data=data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s
+        ).require()
         if self._match is not None and self._match.route.path.startswith(routes.FOLDED):
             # role/ADMIN is the role admin, so a rule for role/* must not lead past one for role/admin.
             folded = "/".join([self.mount.path, *(part.strip() for part in self._below.lower().split("/"))])
             if folded != self._path and not acl.has_capitals(self._path):
-                acl.check(operation, folded, data, wrap_ttl_s=wrap_ttl_s)
+                decide(subject, operation, folded, data=data, wrap_ttl_s=wrap_ttl_s).require()
 
     @property
     def can_be_wrapped(self) -> bool:

@@ -91,6 +91,7 @@ class UnsealedCore:
         self.audit_devices = AuditDevices(system)
         self.users = UnixUsers(self.storage_of(USERS))
         identities = IdentityRows(self.storage_of(IDENTITY), IdentityIndex(store), clock, entropy)
+        self.identities = identities
         self.people = People(identities, self.users, accounts)
         self.personal = PersonalData(identities)
         self.tokens = Tokens(

@@ -25,6 +25,7 @@ TIDY_S: Final = 60  # between two looks for what killed pushes have left
 
 def _make(resources: Resources) -> ForgeTree:
     from aspenfs.access.core.identity.index import IdentityIndex
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.forge.core.repositories import Forge
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
@@ -41,7 +42,8 @@ def _make(resources: Resources) -> ForgeTree:
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
     forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
     store.observe(forge.apply, (KEYSPACE,))
-    people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store))
+    subjects = resources.part(AccessCore).local.subject
+    people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store), subjects)
     return ForgeTree(forge, host, people, resources.usage, resources.mount)
 
 

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 
 def _make(resources: Resources) -> TopicsTree:
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.topics.core.api import Topics
     from aspenfs.features.topics.service.host import ENVELOPE, WAITERS, DaemonTopicHost
     from aspenfs.features.topics.tree.tree import TopicsTree
@@ -30,7 +31,7 @@ def _make(resources: Resources) -> TopicsTree:
     if resources.peers is not None:
         resources.peers.handle_at_once(ENVELOPE, lambda _, fields, done: topics.sequencer.post(fields, done))
         resources.peers.handle(WAITERS, topics.sequencer.waitlist.replace)
-    return TopicsTree(topics, resources)
+    return TopicsTree(topics, resources, resources.part(AccessCore).local.subject)
 
 
 def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:

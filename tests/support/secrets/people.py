@@ -57,7 +57,7 @@ def rule(path, *capabilities):
 class Place(Secrets):
     async def start(self):
         account = HostAccount(ACCOUNT.uid, "daemon", ("77", "staff"))
-        self.core._accounts = {"daemon": account, str(account.uid): account}.get
+        self.core._accounts = self.core.local._accounts = {"daemon": account, str(account.uid): account}.get
         self.core.audit = self.trail = Trail()
         await self.init()
         await self.store.require_level(LOGINS)
@@ -66,7 +66,9 @@ class Place(Secrets):
         await self.write("sys/policies/acl/own", policy=rule("auth/token/create*", "update"))
         for name in "abc":
             await self.write(f"sys/policies/acl/{name}", policy=rule(name))
-        self.people = PrincipalResolver(self.clock.monotonic_ns, str, IdentityIndex(self.store))
+        self.people = PrincipalResolver(
+            self.clock.monotonic_ns, str, IdentityIndex(self.store), self.core.local.subject
+        )
         return self
 
     async def write(self, path, /, **data):

@@ -131,13 +131,7 @@ class People:
         return [group.id for name in names if (group := await self._rows.by_alias(GROUP, UNIX, name))]
 
     async def _person(self, entity: IdentitySubject, local_groups: Sequence[str]) -> Person:
-        values = _values("identity.entity", entity.id, entity.name, entity.metadata)
-        for alias in entity.aliases:
-            place = f"identity.entity.aliases.{alias.accessor}"
-            values |= _values(place, alias.id, alias.name, alias.metadata)
-            values |= {
-                f"{place}.custom_metadata.{name}": text for name, text in alias.custom_metadata.items()
-            }
+        values = template_values(entity)
         is_named = entity.name != generated_name(ENTITY, entity.id)
         person = replace(_namesake(entity), is_linked=True, is_named=is_named, policies=entity.policies)
         return await self._with_groups(person, [*entity.groups, *local_groups], values)
@@ -146,8 +140,7 @@ class People:
         policies = set(person.policies)
         for group in (await self._rows.with_parents(direct)).values():
             policies.update(group.policies)
-            for place in (f"identity.groups.ids.{group.id}", f"identity.groups.names.{group.name}"):
-                values |= _values(place, group.id, group.name, group.metadata)
+            values |= template_values(group)
         return replace(person, policies=tuple(sorted(policies)), values=frozenset(values.items()))
 
     async def log_in(self, accessor: str, login: Login) -> Person:
@@ -201,6 +194,19 @@ class People:
 
 def _namesake(entity: IdentitySubject | None) -> Person:
     return Person(id=entity.id, name=entity.name, is_disabled=entity.is_disabled) if entity else NOBODY
+
+
+def template_values(one: IdentitySubject) -> dict[str, str]:
+    """Returns the values that an entity or group gives to the templates of policies."""
+    if one.kind == GROUP:
+        by_id = _values(f"identity.groups.ids.{one.id}", one.id, one.name, one.metadata)
+        return by_id | _values(f"identity.groups.names.{one.name}", one.id, one.name, one.metadata)
+    values = _values("identity.entity", one.id, one.name, one.metadata)
+    for alias in one.aliases:
+        place = f"identity.entity.aliases.{alias.accessor}"
+        values |= _values(place, alias.id, alias.name, alias.metadata)
+        values |= {f"{place}.custom_metadata.{name}": text for name, text in alias.custom_metadata.items()}
+    return values
 
 
 def _values(place: str, id_: str, name: str, metadata: Mapping[str, str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ exists from the start and gives uid 0 of every host all rights; it can be change
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from fnmatch import fnmatchcase
@@ -58,6 +58,18 @@ class UnixUser:
 ROOT_USER: Final = UnixUser(name="root", uid=0, policies=("root",))
 
 
+def identity_by_rules(
+    users: Iterable[UnixUser], uid: int, gid: int | None, pid: int | None, host: str
+) -> CallerIdentity:
+    """Returns the identity of a process on the node `host`. `users` are the rules for its uid and its gid."""
+    fitting = [user for user in users if any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)]
+    policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
+    entity = min((user.name for user in fitting if user.uid is not None), default="")
+    return CallerIdentity(
+        name=f"uid {uid}", policies=tuple(policies), entity=entity, uid=uid, gid=gid, pid=pid
+    )
+
+
 class UnixUsers:
     """The engine of auth/unix. It caches all rules, because `identify` runs for each open(2)."""
 
@@ -72,17 +84,12 @@ class UnixUsers:
         policy `default`.
         """
         await self._refresh()
-        fitting = [
-            user
-            for ids in ((uid, None), (None, gid))
-            for user in self._by_ids.get(ids, {}).values()
-            if any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)
-        ]
-        policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
-        entity = min((user.name for user in fitting if user.uid is not None), default="")
-        return CallerIdentity(
-            name=f"uid {uid}", policies=tuple(policies), entity=entity, uid=uid, gid=gid, pid=pid
-        )
+        users = (user for ids in ((uid, None), (None, gid)) for user in self._by_ids.get(ids, {}).values())
+        return identity_by_rules(users, uid, gid, pid, host)
+
+    async def all(self) -> list[UnixUser]:
+        await self._refresh()
+        return list(self._users.values())
 
     async def named(self, name: str) -> UnixUser | None:
         """Returns the uid rule with this name, ignoring case but preferring an exact match; None if there is

@@ -83,9 +83,11 @@ class Acl:
         self._wild = _new_node()
         self._ranks: dict[str, int] = {}
         merged: dict[str, AclRule] = {}
+        self._sources: dict[str, list[tuple[str, int]]] = {}  # by path: policies and their capabilities
         for policy in policies:
             for rule in policy.rules:
                 for path in rules.paths_for(rule, entity, known):
+                    self._sources.setdefault(path, []).append((policy.name, rule.allows))
                     merged[path] = (
                         _merge_rules(merged[path], rule) if path in merged else replace(rule, path=path)
                     )
@@ -96,6 +98,7 @@ class Acl:
         self._rules = merged
         self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
         self._ways = [path.split("/") for path, rule in merged.items() if not rule.allows & DENY]
+        self._denied = [path.split("/") for path, rule in merged.items() if rule.allows & DENY]
 
     def capabilities(self, path: str) -> Sequence[str]:
         """Returns the capabilities on `path` as `sys/capabilities` reports them: ["root"], ["deny"] or a
@@ -163,6 +166,26 @@ class Acl:
             for path, rule in self._rules.items()
             if self._ranks.get(path, least) >= least and _meets(path.split("/"), segments)
         )
+
+    def has_deny(self, path: str) -> bool:
+        """Whether a rule with `deny` matches `path`, even if a narrower rule overrides it."""
+        segments = path.split("/")
+        return any(len(way) <= len(segments) and _leads(way, segments) for way in self._denied)
+
+    def explain(self, operation: SecretsOperation, path: str) -> str:
+        """Returns the rule that applies to a request, with the policies that it comes from."""
+        if self.is_root:
+            return "policy root"
+        if (rule := self._find(path, listing=operation is SecretsOperation.LIST)) is None:
+            return f"no policy has a rule for {path}"
+        deciding = rule.allows & (DENY | _BITS[operation])
+        names = {name for name, bits in self._sources[rule.path] if bits & deciding or not deciding}
+        words = ", ".join(word for word, bit in CAPABILITIES.items() if rule.allows & bit) or "nothing"
+        verdict = (
+            "denies" if rule.allows & DENY else f"allows {words}" if deciding else f"allows only {words}"
+        )
+        limits = ", with conditions" if rule.has_conditions else ""
+        return f'policy {", ".join(sorted(names))}: path "{rule.path}" {verdict}{limits}'
 
     def has_capitals(self, path: str) -> bool:
         """Whether the rule that applies to `path` has capital letters in its own path."""
@@ -251,6 +274,11 @@ class ScopedAcl(Acl):
         super().__init__([AclPolicy("scope", [AclRule(path=path, allows=bits[path]) for path in scope])])
         self._bounds = bounds
 
+    def explain(self, operation: SecretsOperation, path: str) -> str:
+        if not super().allows(operation, path):
+            return f"the token's scope lacks {operation.value} on {path}"
+        return min(self._bounds, key=lambda bound: bound.allows(operation, path)).explain(operation, path)
+
     def capabilities(self, path: str) -> Sequence[str]:
         others = (bound.capabilities(path) for bound in self._bounds)
         return sorted(set(super().capabilities(path)).intersection(*others)) or ["deny"]
@@ -291,7 +319,7 @@ def _leads(way: Sequence[str], segments: Sequence[str]) -> bool:
 def _is_free(rule: AclRule | None, operation: SecretsOperation) -> bool:
     if rule is None or not rule.allows & _BITS[operation]:
         return False
-    return not (rule.required or rule.denied or rule.allowed or rule.wrapping_min_s or rule.wrapping_max_s)
+    return not rule.has_conditions
 
 
 def _covers(way: Sequence[str], prefix: Sequence[str]) -> bool:

@@ -32,6 +32,9 @@ class PolicyStore:
     def names(self) -> Sequence[str]:
         return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
 
+    async def all(self) -> list[AclPolicy]:
+        return [policy for name in self.names() if (policy := await self._policy(name))]
+
     async def text(self, name: str) -> str | None:
         name = _normalized_name(name)
         if name == "root":

@@ -57,6 +57,12 @@ class AclRule:
     wrapping_min_s: int = 0
     wrapping_max_s: int = 0
 
+    @property
+    def has_conditions(self) -> bool:
+        return bool(
+            self.required or self.denied or self.allowed or self.wrapping_min_s or self.wrapping_max_s
+        )
+
 
 def read(text: str) -> list[AclRule]:
     """Parses the text of a policy into its rules. Raises InvalidArgument, which names the line."""

@@ -15,8 +15,11 @@ from typing import Any, Final
 import msgpack
 
 from aspenfs import errors
+from aspenfs.access.core.decision import UNRESTRICTED, Decision, Listed, decide
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import REF_BYTES_MAX, printable_ref
 from aspenfs.features.forge.core.ports import ANONYMOUS, Principal
+from aspenfs.features.forge.core.scopes import CHECKS_PATH, PATH
 from aspenfs.features.forge.core.validation import check_choice, check_line
 from aspenfs.limits import KIB
 
@@ -30,6 +33,8 @@ KEEP_UNREACHABLE_S_MAX: Final = 100 * 365 * 24 * 3600
 SETTINGS_BYTES_MAX: Final = 64 * KIB  # the row is read for every request
 FSCK_LEVELS: Final = ("hashes", "objects", "strict")
 ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
+_PUSHERS: Final = ("admins", "writers", "contributors")
+_READ, _UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
 
 
 def allows(people: Iterable[str], who: Principal) -> bool:
@@ -80,26 +85,52 @@ class RepositorySettings:
     is_branch_chosen: bool = False  # a user has named the default branch, so no push replaces it
     branch_adopted_ns: int = 0  # when a pushed branch became the default one
 
+    def decide(self, who: Principal, action: SecretsOperation) -> Decision:
+        """Decides whether the user may fetch (READ) or push (UPDATE), by its policies and its role."""
+        path = f"{PATH}/{self.name}"
+        if action is _READ and ANONYMOUS in self.readers:  # whoever is refused could ask without credentials
+            public = Listed(True, f"{ANONYMOUS} is among the readers of {self.name}")
+            return decide(UNRESTRICTED, action, path, public)._replace(subject=who.subject)
+        return decide(who.subject, action, path, self._listed(who, ROLES if action is _READ else _PUSHERS))
+
+    def _listed(self, who: Principal, roles: Sequence[str]) -> Listed:
+        for role in roles:
+            if allows(getattr(self, role), who):
+                return Listed(True, f"among the {role} of {self.name}" if who.uid else "root has every role")
+        return Listed(False, f"not among the {' or '.join(roles)} of {self.name}")
+
+    def _has_role(self, who: Principal, roles: Sequence[str], action: SecretsOperation = _UPDATE) -> bool:
+        """Whether the user may act in one of `roles`. A token's policies are left to its `Visitor`, since the
+        capability that it needs depends on the request.
+        """
+        subject = who.subject if who.subject.is_local else UNRESTRICTED
+        return decide(subject, action, f"{PATH}/{self.name}", self._listed(who, roles)).is_allowed
+
     def may_administer(self, who: Principal) -> bool:
-        return allows(self.admins, who)
+        return self._has_role(who, ("admins",))
 
     def may_write(self, who: Principal) -> bool:
-        return allows(self.writers, who) or self.may_administer(who)
+        return self._has_role(who, ("admins", "writers"))
 
     def may_push(self, who: Principal) -> bool:
         """Returns whether the user may store objects and push at least to refs/for/."""
-        return self.may_write(who) or allows(self.contributors, who)
+        return self._has_role(who, _PUSHERS)
 
     def may_report(self, who: Principal) -> bool:
-        return allows(self.reporters, who) or self.may_administer(who)
+        is_checker = decide(
+            who.subject._replace(is_local=False), _UPDATE, f"{CHECKS_PATH}/{self.name}"
+        ).is_allowed
+        return self._has_role(who, ("admins", "reporters"), _READ if is_checker else _UPDATE)
 
     def may_read(self, who: Principal) -> bool:
-        is_reader = allows(self.readers, who) or ANONYMOUS in self.readers
-        return is_reader or self.may_push(who) or self.may_report(who)
+        return ANONYMOUS in self.readers or self._has_role(who, ROLES, _READ)
 
     def may_comment(self, who: Principal) -> bool:
         """Returns whether the user may open issues, comment and review."""
-        return self.may_read(who) and who.is_named
+        is_denied = (
+            who.subject.is_local and not decide(who.subject, _UPDATE, f"{PATH}/{self.name}").is_allowed
+        )
+        return self.may_read(who) and who.is_named and not is_denied
 
     def check_exists(self) -> None:
         if self.deleted:

@@ -2,6 +2,8 @@
 
 from typing import NamedTuple, Protocol
 
+from aspenfs.access.core.decision import UNRESTRICTED, Subject
+
 
 class ByteSource(Protocol):
     """Random access to the bytes of an incoming pack or loose object."""
@@ -32,6 +34,7 @@ class Principal(NamedTuple):
     token: str = ""  # the accessor of the token of a client by HTTP, whose `uid` is NO_UID
     person: str = ""  # the one of `names` that is its entity's
     signature: tuple[str, str] = ("", "")  # the name and the address that it has set for its commits
+    subject: Subject = UNRESTRICTED
 
     @property
     def name(self) -> str:

@@ -6,6 +6,7 @@ import pwd
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.access.core.identity.index import IdentityIndex, generated_name
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.host.accounts import find_account
@@ -21,7 +22,9 @@ class PrincipalResolver:
         monotonic_ns: Callable[[], int],
         host: Callable[[], str],
         identities: IdentityIndex | None = None,
+        subjects: SubjectOfUser = unrestricted,
     ) -> None:
+        self._subjects = subjects
         self._now, self._host, self._identities = monotonic_ns, host, identities
         self._known = Lru[Hashable, tuple[int, int, Principal]](USERS_MAX)
 
@@ -32,7 +35,8 @@ class PrincipalResolver:
         Results are cached, so a user who leaves a group of the host keeps it for a few more seconds. A change
         of an identity counts at once.
         """
-        return self._cached((uid, gid), lambda: self._of_user(uid, gid))
+        user = self._cached((uid, gid), lambda: self._of_user(uid, gid))
+        return user._replace(subject=self._subjects(uid, gid))
 
     def of_entity(self, entity: str, own: str = "") -> Principal:
         """Returns the principal of an entity: that of its account on this host, if it has one.

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
+from aspenfs.access.core.decision import decide
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
@@ -58,13 +59,12 @@ class Visitor:
         """Returns whether the token's policies allow the operation. A user on the daemon's socket needs no
         token.
         """
-        return not self.is_anonymous if self.authorizer is None else self.authorizer.may(operation, path)
+        if self.authorizer is None:
+            return decide(self.who.subject, operation, path).is_allowed and not self.is_anonymous
+        return self.authorizer.may(operation, path)
 
     def may_read(self, repository: Repository) -> bool:
-        settings = repository.settings
-        return ANONYMOUS in settings.readers or (
-            self.allows(SecretsOperation.READ, _path(repository)) and settings.may_read(self.who)
-        )
+        return repository.settings.decide(self.who, SecretsOperation.READ).is_allowed
 
     def may_author(self, repository: Repository) -> bool:
         """Returns whether the client has a name and may update the repository, as `author` requires."""
@@ -244,11 +244,13 @@ def _require_open(service: ForgeService) -> None:
 async def _admitted(service: ForgeService, authorizer: Authorizer, accessor: str) -> Visitor:
     identity, host = authorizer.identity, service.forge.host()
     if "root" in identity.policies:
-        return Visitor(service, ROOT_USER._replace(host=host, token=accessor), authorizer)
+        return Visitor(
+            service, ROOT_USER._replace(host=host, token=accessor, subject=authorizer.subject), authorizer
+        )
     own, person = await _holder(service, identity), identity.person
     policies = (POLICY_GROUP + policy for policy in (*identity.policies, *person.policies))
     who = Principal(NO_UID, own.names.union(["*"], policies), host, accessor, own.person, own.signature)
-    return Visitor(service, who, authorizer)
+    return Visitor(service, who._replace(subject=authorizer.subject), authorizer)
 
 
 async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:

@@ -19,7 +19,9 @@ _FILES: Final = {
     **dict.fromkeys(("publish", "upload"), TopicPathKind.PUBLISH),
     "read": TopicPathKind.STREAM,
     **dict.fromkeys(("receive", "report_gap"), TopicPathKind.RECEIVE),
-    **dict.fromkeys(("ack", "nack", "extend", "join", "heartbeat", "leave"), TopicPathKind.ACK),
+    **dict.fromkeys(("ack", "join", "heartbeat", "leave"), TopicPathKind.ACK),
+    "nack": TopicPathKind.NACK,
+    "extend": TopicPathKind.EXTEND,
 }
 
 
@@ -44,9 +46,10 @@ def _checked(command: Command, tree: TopicsTree, kind: TopicPathKind, polls: All
         if type(producer := params.get("producer")) is bytes and producer:
             # Under another's name, a high number would turn that producer's messages into duplicates.
             params["producer"] = b"uid:%d:%s" % (call.uid, producer)
+        group = "" if kind is TopicPathKind.STREAM else str(params.get("group", ""))[:NAME_BYTES_MAX]
 
         def check() -> None:
-            tree.require_open(call.user, topic, kind)
+            tree.require_open(call.user, topic, kind, group)
 
         async def send(item: Any) -> None:
             check()

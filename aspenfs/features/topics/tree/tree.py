@@ -9,9 +9,11 @@ import os
 import re
 import stat
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from aspenfs import errors
+from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUser, decide, unrestricted
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.resources import Resources
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import StoredMessage, TopicMessage
@@ -46,8 +48,8 @@ class TopicsTree(Tree):
     writable = keeps_numbers = True
     entry_timeout_s = attr_timeout_s = 0.0
 
-    def __init__(self, topics: Topics, resources: Resources) -> None:
-        self.topics, self._resources = topics, resources
+    def __init__(self, topics: Topics, resources: Resources, subjects: SubjectOfUser = unrestricted) -> None:
+        self.topics, self._resources, self._subjects = topics, resources, subjects
         self._chunks = resources.chunks
         self._inodes = InodeTable(TopicPath(TopicPathKind.ROOT))
         self._budget, self._streams = UnpublishedBudget(), TopicStreamFiles(topics)
@@ -180,19 +182,38 @@ class TopicsTree(Tree):
         return caller.uid in (0, self._resources.uid)
 
     def _admit(self, place: TopicPath, caller: Caller) -> None:
-        self._check_lists(place, caller.uid, lambda gid: in_group(caller, gid))
+        self._require(place, caller.uid, caller.gid, lambda gid: in_group(caller, gid))
 
-    def _check_lists(self, place: TopicPath, uid: int, is_member: Callable[[int], bool]) -> None:
-        settings, act = place.find(self.topics).settings, ACCESS[place.kind].act
-        if act is None or uid in (0, self._resources.uid):
-            return
-        if not settings.allows(act, uid, is_member):
-            raise errors.AccessDenied(
-                f"uid {uid} may not {act} in topic {place.topic}: root lists who may, with "
-                f"`aspen topic set {place.topic} --{'publisher' if act == 'publish' else 'consumer'} USER`"
-            )
+    def _require(self, place: TopicPath, uid: int, gid: int, is_member: Callable[[int], bool]) -> None:
+        place.find(self.topics)
+        if (act := ACCESS[place.kind].act) is not None and uid not in (0, self._resources.uid):
+            verb = place.kind.name.lower() if ACCESS[place.kind].mode & stat.S_IWUSR else "receive"
+            self.decide(self._subjects(uid, gid), place.topic, act, is_member, place.group, verb).require()
 
-    def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind) -> None:
+    def decide(
+        self,
+        subject: Subject,
+        topic: str,
+        act: Literal["publish", "consume"],
+        is_member: Callable[[int], bool],
+        group: str = "",
+        verb: str = "receive",
+    ) -> Decision:
+        """Decides for a local user, whose gids `is_member` knows. The paths are those of the HTTP API."""
+        uid, role = subject.identity.uid, "publisher" if act == "publish" else "consumer"
+        assert uid is not None
+        if uid in (0, self._resources.uid):
+            listed = Listed(True, "root and the daemon's user need not be listed")
+        elif self.topics.topic(topic).settings.allows(act, uid, is_member):
+            listed = Listed(True, f"among the {role}s of {topic}")
+        else:
+            advice = f"root lists who may, with `aspen topic set {topic} --{role} USER`"
+            listed = Listed(False, f"uid {uid} may not {act} in topic {topic}: {advice}")
+        below = act if act == "publish" else f"groups/{group}/{verb}" if group else "stream"
+        action = SecretsOperation.READ if below == "stream" else SecretsOperation.UPDATE
+        return decide(subject, action, f"topics/{topic}/{below}", listed)
+
+    def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind, group: str = "") -> None:
         """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if
         `topic` is empty. Raises NotFound if there is no such topic.
         """
@@ -202,7 +223,7 @@ class TopicsTree(Tree):
             raise errors.AccessDenied(f"uid {user.uid} may not use topics/")
         if topic:
             place = TopicPath(kind, topic, self.topics.topic(topic).id)
-            self._check_lists(place, user.uid, user.groups.__contains__)
+            self._require(place._replace(group=group), user.uid, user.gid, user.groups.__contains__)
             wanted = os.W_OK if ACCESS[kind].mode & stat.S_IWUSR else os.R_OK
             if not view.allows(user, wanted, Ownership(self._mode(place), *owner)):
                 raise errors.AccessDenied(f"the options of the mount close topic {topic} to uid {user.uid}")

@@ -22,7 +22,7 @@ def test_the_cache_of_users_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aspenfs.features.forge.tree.principals.USERS_MAX", 2)
     people = PrincipalResolver(lambda: 0, lambda: "n1")
     root, other = people.who(0), people.who(1)
-    assert people.who(0) is root
+    assert people.who(0).names is root.names
     people.who(2)
-    assert people.who(0) is root
-    assert people.who(1) is not other
+    assert people.who(0).names is root.names
+    assert people.who(1).names is not other.names

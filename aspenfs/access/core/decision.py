@@ -1,0 +1,119 @@
+"""The decision whether a subject may do something. Every entrance calls `decide`.
+
+Subjects come from `router.py`, and for the local users of repositories, topics and keys from
+`local_subjects.py`. Deciding neither waits nor changes anything, so it also answers questions about rights.
+docs/dev/design/access.md lists the entrances.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.access.core.policies.policy import Acl
+from aspenfs.access.core.request import JSON, NO_DATA, CallerIdentity, SecretsOperation
+
+
+def _unrecorded(decision: "Decision") -> None:
+    pass
+
+
+class Subject(NamedTuple):
+    """A caller whose credentials were resolved, with its policies. `record` writes to the audit trail.
+
+    A subject that `is_local` gets its rights from the lists and modes of resources. Its policies count only
+    for the paths that a `deny` matches.
+    """
+
+    identity: CallerIdentity
+    acl: Acl
+    is_local: bool = False
+    record: Callable[["Decision"], None] = _unrecorded
+
+    @property
+    def id(self) -> str:
+        """The id of its entity. Without an entity it is its token's accessor, or its uid."""
+        known = self.identity
+        return known.person.id or known.name.replace(" ", ":")
+
+
+UNRESTRICTED: Final = Subject(CallerIdentity(name="anybody"), Acl(()), is_local=True)
+SubjectOfUser = Callable[[int, int | None], Subject]  # by uid and gid
+
+
+def unrestricted(uid: int, gid: int | None) -> Subject:
+    """Is the `SubjectOfUser` where there are neither identities nor policies."""
+    return UNRESTRICTED._replace(identity=CallerIdentity(name=f"uid {uid}", uid=uid, gid=gid))
+
+
+class Listed(NamedTuple):
+    """The verdict of a resource's own rule: a repository's roles, a topic's lists or a key's modes."""
+
+    is_allowed: bool
+    rule: str
+
+
+class Decision(NamedTuple):
+    """The result of `decide`. `by_policy` and `listed` are the rules that have led to it."""
+
+    is_allowed: bool
+    subject: Subject
+    action: SecretsOperation
+    path: str
+    by_policy: bool = False
+    listed: Listed | None = None
+
+    @property
+    def rule(self) -> str:
+        """The deciding rules, in words for an administrator."""
+        rules = [self.subject.acl.explain(self.action, self.path)] if self.by_policy else []
+        rules += [self.listed.rule] if self.listed else []
+        return "; ".join(rules) or ("nothing denies it" if self.is_allowed else "the identity is disabled")
+
+    def record(self) -> None:
+        self.subject.record(self)
+
+    def refusal(self) -> errors.AccessDenied:
+        """Returns the error for the caller. It names no policy, since the caller may not read those."""
+        if not self.by_policy:
+            return errors.AccessDenied(self.rule if self.listed else f"permission denied: {self.rule}")
+        cause = "a policy denies" if self.subject.is_local else "no policy allows"
+        return errors.AccessDenied(f"permission denied: {cause} {self.action.value} on {self.path}")
+
+    def require(self) -> None:
+        """Records a refusal, and raises AccessDenied for it."""
+        if not self.is_allowed:
+            self.record()
+            raise self.refusal()
+
+
+def decide(
+    subject: Subject,
+    action: SecretsOperation,
+    path: str,
+    listed: Listed | None = None,
+    *,
+    data: JSON | None = NO_DATA,
+    sudo: bool = False,
+    wrap_ttl_s: int = 0,
+    is_free: bool = False,
+    is_prefix: bool = False,
+) -> Decision:
+    """Decides in this order: a disabled identity, the policies with their `deny`, the resource's own rule.
+
+    `path` is that of policies. `data`, `sudo` and `wrap_ttl_s` are as for `Acl.check`. With `is_free`, a rule
+    with conditions allows nothing. `is_prefix` requires that for every path that begins with `path`.
+    """
+    if subject.identity.person.is_disabled:
+        return Decision(False, subject, action, path)
+    acl = subject.acl
+    if by_policy := not subject.is_local or acl.has_deny(path):
+        if is_prefix:
+            is_granted = acl.allows_all(action, path)
+        elif is_free:
+            is_granted = acl.allows_freely(action, path)
+        else:
+            is_granted = acl.allows(action, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s)
+        if not is_granted:
+            return Decision(False, subject, action, path, by_policy)
+    is_allowed = listed is None or listed.is_allowed
+    return Decision(is_allowed, subject, action, path, by_policy and is_allowed, listed)

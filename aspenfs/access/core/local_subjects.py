@@ -1,0 +1,95 @@
+"""Resolves the local users of repositories, topics and keys to subjects.
+
+It reads only clear rows (`identity/index.py`, `policies/denials.py`) and never waits, so a sealed node
+decides exactly as an unsealed one.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject
+from aspenfs.access.core.identity.index import IdentityIndex, generated_name
+from aspenfs.access.core.identity.people import CACHE_NS, PEOPLE_KEPT, Accounts
+from aspenfs.access.core.identity.rows import ENTITY, GROUP
+from aspenfs.access.core.logins.users import UnixUser, identity_by_rules
+from aspenfs.access.core.policies import denials
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.policies.rules import AclRule
+from aspenfs.access.core.request import CallerIdentity, Person
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock
+from aspenfs.state_machine.store import Store
+
+
+class LocalSubjects:
+    """The subjects of this host's users. Nothing restricts root, or `owner`, who runs the daemon."""
+
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        host: Callable[[], str],
+        owner: int,
+        accounts: Accounts,
+        record: Callable[[Decision], None],
+    ) -> None:
+        self._store, self._clock, self._host, self._owner = store, clock, host, owner
+        self._index, self._accounts, self._record = IdentityIndex(store), accounts, record
+        self._known: Lru[tuple[int, int | None], tuple[object, int, Subject]] = Lru(PEOPLE_KEPT)
+        self._revision = 0
+        self._rows: dict[str, dict[str, Any]] = {"policy": {}, "user": {}, "holder": {}}
+
+    def subject(self, uid: int, gid: int | None = None) -> Subject:
+        """Returns the subject of a process. Without `gid` it has the primary group of its account."""
+        is_exempt = uid in (0, self._owner)
+        revisions = () if is_exempt else (self._index.revision, denials.revision(self._store))
+        now_ns, known = self._clock.monotonic_ns(), self._known.get((uid, gid))
+        if known is None or known[0] != revisions or known[1] <= now_ns:
+            identity, acl = CallerIdentity(name=f"uid {uid}", uid=uid, gid=gid), UNRESTRICTED.acl
+            if any(revisions):
+                identity, acl = self._resolve(uid, gid)
+            subject = Subject(identity, acl, True, self._record)
+            known = self._known.keep((uid, gid), (revisions, now_ns + CACHE_NS, subject))
+        return known[2]
+
+    def _resolve(self, uid: int, gid: int | None) -> tuple[CallerIdentity, Acl]:
+        if (revision := denials.revision(self._store)) != self._revision:
+            self._rows = {kind: denials.read(self._store, kind) for kind in self._rows}
+            self._revision = revision
+        account = self._accounts(str(uid))
+        name, groups = (account.name, account.groups) if account else ("", ())
+        gid = int(groups[0]) if gid is None and groups else gid
+        users = (
+            UnixUser(name=rule, uid=its_uid, gid=its_gid, policies=policies, hosts=hosts)
+            for rule, (its_uid, its_gid, policies, hosts) in self._rows["user"].items()
+            if (its_uid, its_gid) in ((uid, None), (None, gid))
+        )
+        known = identity_by_rules(users, uid, gid, None, self._host())
+        person = self._person(uid, name, [*groups, str(gid)])
+        known = replace(known, entity=person.name_for(known.entity), person=person)
+        held = (
+            AclPolicy(
+                one, [AclRule(path=path, allows=bits) for path, bits in self._rows["policy"].get(one, ())]
+            )
+            for one in (*known.policies, *person.policies)
+        )
+        return known, Acl(held, known.entity, person.values)
+
+    def _person(self, uid: int, user: str, local_groups: list[str]) -> Person:
+        """Returns what `People.of_user` does, with only the policies and values that are in clear."""
+        index = self._index
+        entity = index.of_account(uid, user)
+        name, is_linked = index.name_of(entity), bool(entity and index.account_of(entity))
+        linked = entity if is_linked else ""
+        ids = [linked, *(index.named(GROUP, group) for group in index.group_names(linked, local_groups))]
+        holders = [found for id_ in ids if (found := self._rows["holder"].get(id_))]
+        return Person(
+            id=entity,
+            name=name,
+            policies=tuple(sorted({policy for policies, _ in holders for policy in policies})),
+            values=frozenset((template, text) for _, values in holders for template, text in values),
+            is_linked=is_linked,
+            is_named=is_linked and name != generated_name(ENTITY, entity),
+            is_disabled=index.is_disabled(entity),
+        )

@@ -1,0 +1,139 @@
+"""Copies into clear rows what a sealed node needs to apply `deny` to its local users.
+
+Repositories, topics and keys serve local users without the keys of the secrets, and without waiting. So
+unsealed nodes derive these rows from the sealed ones, and `local_subjects.py` reads only them. They can only
+take rights away. There are none unless a local user can have a policy that denies a path of `AREAS`.
+
+    s/d/               rewritten with each change; its revision validates caches
+    s/d/policy/NAME    [[path, bits of capabilities], ...] of the rules for `AREAS`
+    s/d/user/NAME      [uid, gid, policies, hosts] of a rule of auth/unix
+    s/d/holder/ID      [policies, values of their templates] of a group, or an entity with an alias in unix
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import limits
+from aspenfs.access.core.identity.index import IDENTITY
+from aspenfs.access.core.identity.people import template_values
+from aspenfs.access.core.identity.rows import ENTITY, GROUP
+from aspenfs.access.core.policies import policy_store
+from aspenfs.access.core.policies.rules import DENY, AclRule
+from aspenfs.access.core.storage import ENTRIES
+from aspenfs.access.core.unsealed import SYSTEM, USERS, UnsealedCore
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import EQUAL, Event, Operation, compare_mod_revision, delete, prefix_end, put
+
+ROWS: Final = b"s/d/"
+AREAS: Final = ("forge", "forge-checks", "topics", "keys", "events")
+SOURCE_PATHS: Final = ("sys/polic", f"{USERS.path}/", f"{IDENTITY.path}/")  # of requests that change them
+_POLICIES: Final = ENTRIES + bytes.fromhex(SYSTEM.storage) + policy_store.ROWS.encode()
+_HOLDERS: Final = tuple(ENTRIES + bytes.fromhex(mount.storage) for mount in (USERS, IDENTITY))
+
+
+def revision(store: Store) -> int:
+    """Returns the revision of the last change of the rows; 0 if there has been none."""
+    row = store.get(ROWS)
+    return row.mod_revision if row is not None else 0
+
+
+def read(store: Store, kind: str) -> dict[str, Any]:
+    """Returns the content of the rows of one kind, by name."""
+    prefix = ROWS + f"{kind}/".encode()
+    rows = store.range(prefix, prefix_end(prefix))
+    return {key[len(prefix) :].decode(): msgpack.unpackb(row.value) for key, row in rows}
+
+
+class Denials:
+    """Keeps the rows up to date. Every unsealed node does, so a change is copied also if the node that made
+    it has failed, or runs an older release.
+    """
+
+    def __init__(self, store: Store, opened: Callable[[], UnsealedCore]) -> None:
+        self._store, self._opened = store, opened
+        self._change_count, self._published_count, self._has_deny = 1, 0, True
+        store.observe(self._observe, (ROWS[:2],))
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        sources = (ROWS, _POLICIES, *(_HOLDERS if self._has_deny or self._is_stale else ()))
+        self._change_count += any(event.key.startswith(sources) for event in events)
+
+    @property
+    def _is_stale(self) -> bool:
+        return self._published_count != self._change_count
+
+    async def publish(self) -> None:
+        """Makes the rows agree with the changes that this node has applied. Raises Sealed."""
+        store, retry = self._store, Retry("policies are changed by too many at once: try again")
+        needed = self._change_count
+        while self._published_count < needed and retry.attempt():
+            count, last = self._change_count, revision(store)
+            has_deny, derived = await _derive(self._opened())
+            wanted = {ROWS + name.encode(): msgpack.packb(value) for name, value in derived.items()}
+            for operations in self._commits(wanted):
+                unchanged = compare_mod_revision(ROWS, EQUAL, last)
+                result = await store.txn([unchanged], [*operations, put(ROWS, b"")])
+                if not result.succeeded:
+                    await store.barrier()
+                    break
+                await store.committed(last := result.revision)
+            else:
+                if count > self._published_count:
+                    self._published_count, self._has_deny = count, has_deny
+
+    def _commits(self, wanted: dict[bytes, bytes]) -> Iterator[list[Operation]]:
+        """Yields the changes in parts that fit into a commit. Deletions come last, so no `deny` lapses."""
+        stored = {key: row.value for key, row in self._store.range(ROWS + b"\0", prefix_end(ROWS))}
+        changed = [key for key in {**wanted, **stored} if wanted.get(key) != stored.get(key)]
+        part, size = list[Operation](), 0
+        for key in changed:
+            part.append(put(key, wanted[key]) if key in wanted else delete(key))
+            size += len(wanted.get(key, b""))
+            if key == changed[-1] or len(part) == limits.TXN_OPS_MAX // 2 or size > limits.MIB // 4:
+                yield part
+                part, size = [], 0
+
+
+async def _derive(opened: UnsealedCore) -> tuple[bool, dict[str, Any]]:
+    """Returns whether any policy denies a path of `AREAS`, and the content of the rows by name."""
+    rules = {
+        policy.name: found
+        for policy in await opened.policies.all()
+        if (found := [(rule.path, _bits(rule)) for rule in policy.rules if _is_local(rule.path)])
+    }
+    denying = {name for name, found in rules.items() if any(bits & DENY for _, bits in found)}
+    if not denying:
+        return False, {}
+    identities, users = opened.identities, await opened.users.all()
+    ids = [(ENTITY, one) for one in identities.index.below("account")]
+    ids += [(GROUP, one) for one in identities.index.below(GROUP)]
+    holders = [holder for kind, id_ in ids if (holder := await identities.get(kind, id_))]
+    held = {"default"}.union(*(one.policies for one in users), *(one.policies for one in holders))
+    if not held & denying:
+        return True, {}
+    rules = {name: rules.get(name, []) for name in sorted(held) if name in rules or name == "root"}
+    templated = " ".join(path for found in rules.values() for path, _ in found if "{{" in path)
+    rows: dict[str, Any] = {f"policy/{name}": found for name, found in rules.items()}
+    for user in users:
+        if (policies := sorted(rules.keys() & user.policies)) or templated:  # its name is a template's value
+            rows[f"user/{user.name}"] = user.uid, user.gid, policies, user.hosts
+    for holder in holders:
+        values = sorted(item for item in template_values(holder).items() if item[0] in templated)
+        if (policies := sorted(rules.keys() & holder.policies)) or values:
+            rows[f"holder/{holder.id}"] = policies, values
+    return True, rows
+
+
+def _is_local(path: str) -> bool:
+    """Whether a rule's path can match a path of `AREAS`."""
+    first = path.partition("/")[0]
+    is_prefix = first.endswith("*") and any(area.startswith(first[:-1]) for area in AREAS)
+    return is_prefix or first in (*AREAS, "+") or "{{" in first
+
+
+def _bits(rule: AclRule) -> int:
+    """Returns a rule's capabilities. One with conditions grants none: local requests have no parameters."""
+    return rule.allows & DENY if rule.has_conditions else rule.allows

@@ -1,0 +1,137 @@
+"""The decision, and the clear rows by which a sealed node applies `deny` to its local users."""
+
+import random
+
+import pytest
+import trio
+
+from aspenfs.access.core.decision import Listed, decide
+from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.policies import denials
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.forge.core.policy import RepositorySettings
+from tests.support.secrets.people import ACCOUNT, Place, rule
+
+READ, UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
+UID, GID = ACCOUNT.uid, 77
+
+
+async def started():
+    place = await Place().start()
+    place.ann = await place.entity(
+        "ann", (UNIX, "daemon"), policies="a", metadata={"team": "x", "pay": "high"}
+    )
+    return place
+
+
+def clear_rows(at):
+    return b" ".join(key + row.value for key, row in at.store.range(denials.ROWS + b"\0", b"s/d0"))
+
+
+def test_disabled_comes_before_deny_and_deny_before_the_list():
+    async def main():
+        at = await started()
+
+        def decided(path, is_listed):
+            found = decide(at.core.local.subject(UID, GID), UPDATE, path, Listed(is_listed, "the list"))
+            assert found.subject.id == at.ann
+            return found.is_allowed, found.rule
+
+        await at.write(
+            "sys/policy/a", policy=rule("forge/*", "deny") + rule("forge/r") + rule("forge/w", "update")
+        )
+        assert decided("topics/t/publish", True) == (True, "the list")
+        assert decided("forge/app", True) == (False, 'policy a: path "forge/*" denies')
+        assert decided("forge/r", True) == (False, 'policy a: path "forge/r" allows only read')
+        assert decided("forge/w", True) == (True, 'policy a: path "forge/w" allows update; the list')
+        assert decided("forge/w", False) == (False, "the list")
+        await at.write("identity/entity/name/ann", disabled=True)
+        assert decided("forge/w", True) == (False, "the identity is disabled")
+        assert not decide(await at.core.user_subject(UID, GID), UPDATE, "forge/w").is_allowed
+
+    trio.run(main)
+
+
+def test_a_deny_takes_every_role_of_a_repository_but_none_from_root():
+    async def main():
+        at = await started()
+
+        def acts(name, uid):
+            settings, who = RepositorySettings(name, admins=("*",)), at.people.who(uid, GID)
+            every = "read", "comment", "report", "push", "write", "administer"
+            return " ".join(act for act in every if getattr(settings, f"may_{act}")(who))
+
+        exceptions = rule("forge/r") + rule("forge/c") + rule("forge-checks/c", "update")
+        await at.write("sys/policy/default", policy=rule("*", "deny") + exceptions)
+        await at("delete", "auth/unix/users/root")
+        assert [acts(name, UID) for name in "xrc"] == ["", "read", "read report"]
+        assert acts("x", 0) == "read comment report push write administer"
+
+    trio.run(main)
+
+
+def test_only_what_a_local_deny_needs_is_in_clear():
+    async def main():
+        at = await started()
+        await at.write("sys/policy/a", policy=rule("forge/open") + rule("secret/data/plans", "deny"))
+        await at.write("sys/policy/b", policy=rule("forge/{{identity.entity.metadata.team}}", "deny"))
+        assert not clear_rows(at)
+        await at.write("identity/entity/name/ann", policies="a,b")
+        shown = [word in clear_rows(at) for word in (b"forge/open", b"team", b"plans", b"high")]
+        assert shown == [True, True, False, False]
+        await at("delete", "sys/policy/b")
+        assert not clear_rows(at)
+
+    trio.run(main)
+
+
+def test_a_deny_that_was_stored_without_its_copy_is_copied_for_any_number_of_users():
+    async def main():
+        at = await started()
+        for uid in range(5000, 5150):
+            await at.write(f"auth/unix/users/u{uid}", uid=uid, policies="b")
+        await at.core.opened().policies.write("b", rule("topics/*", "deny"))  # as release 0.3.0 does
+        await at.core.denials.publish()
+        allowed = [
+            uid
+            for uid in range(5000, 5151)
+            if decide(at.core.local.subject(uid, 1), READ, "topics/t").is_allowed
+        ]
+        assert allowed == [5150]
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_clear_rows_decide_as_the_sealed_ones_do(seed):
+    async def main():
+        at = await started()
+        draw = random.Random(seed)
+        names = "x", "x*", "*", "+", "{{identity.entity.name}}", "{{identity.entity.metadata.team}}"
+        patterns = ["*", "fo*", "+/x", *(f"forge/{name}" for name in names)]
+        asked = [
+            (act, f"forge/{name}") for act in (READ, UPDATE) for name in ("x", "xy", "x/y", "ann", "bob")
+        ]
+        inner = await at.group("inner", member_entity_ids=[at.ann])
+        await at.group("outer", member_group_ids=[inner])
+        await at.group("hosts", (UNIX, "staff"))
+        rules = {"bob": {"uid": 4000}, "team": {"gid": GID}, "far": {"uid": UID, "hosts": "elsewhere"}}
+        holders = [(f"auth/unix/users/{name}", fields) for name, fields in rules.items()]
+        holders += [
+            (f"identity/{name}", {}) for name in ("entity/name/ann", "group/name/outer", "group/name/hosts")
+        ]
+
+        def verdicts(subject):
+            return [decide(subject._replace(is_local=True), *one).is_allowed for one in asked]
+
+        for _ in range(40):
+            text = "".join(
+                rule(path, draw.choice(("deny", "read", "update"))) for path in draw.sample(patterns, 2)
+            )
+            await at.write(f"sys/policy/{draw.choice('abc')}", policy=text)
+            path, fields = draw.choice(holders)
+            await at.write(path, policies=draw.sample("abc", draw.randrange(2)), **fields)
+            for ids in ((4000, 4000), (4001, GID), (UID, GID)):
+                assert verdicts(at.core.local.subject(*ids)) == verdicts(await at.core.user_subject(*ids))
+
+    trio.run(main)
