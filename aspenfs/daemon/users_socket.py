@@ -100,13 +100,4 @@ def _may_search(user: LocalUser, path: Path) -> bool:
         if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
             return False
         entries = []
-    if user.uid not in (0, found.st_uid):
-        matching = [one for one in entries if (one.tag, one.id) == (acl.USER, user.uid)] or [
-            one
-            for one in entries
-            if (one.tag == acl.GROUP and one.id in user.groups)
-            or (one.tag == acl.GROUP_OBJ and found.st_gid in user.groups)
-        ]
-        if matching:  # the group's bits of the mode are the ACL's mask
-            return any(one.permissions & found.st_mode >> 3 & os.X_OK for one in matching)
-    return user.may(os.X_OK, found.st_mode, found.st_uid, found.st_gid)
+    return user.may(os.X_OK, found.st_mode, found.st_uid, found.st_gid, entries)

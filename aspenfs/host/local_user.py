@@ -1,8 +1,14 @@
-"""A user of this host as the kernel names one, and what the mode bits of a file let that user do."""
+"""A user of this host as the kernel names one, and what POSIX permissions let that user do.
+
+Only this module evaluates modes, ACLs and the sticky bit. It serves the callers that no kernel checks: those
+of the users' socket and of client mounts. `vfs/acl.py` has the stored form of an ACL.
+"""
 
 import stat
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 1, 2, 4, 8, 16, 32  # the tags of an ACL's entries
 _WRITE: Final = 2
 _SEARCH: Final = 1
 
@@ -14,13 +20,32 @@ class LocalUser(NamedTuple):
     gid: int
     groups: frozenset[int]
 
-    def may(self, wanted: int, mode: int, uid: int, gid: int) -> bool:
-        """Whether a file without an ACL grants all of `wanted`, a sum of os.R_OK, os.W_OK and os.X_OK.
+    @classmethod
+    def of(cls, uid: int, gid: int, *supplementary: int) -> "LocalUser":
+        return cls(uid, gid, frozenset((gid, *supplementary)))
 
-        This is generic_permission of Linux. Users other than root count as having no capabilities.
+    def may(
+        self, wanted: int, mode: int, uid: int, gid: int, acl: Sequence[tuple[int, int, int]] = ()
+    ) -> bool:
+        """Whether a file grants all of `wanted`, a sum of os.R_OK, os.W_OK and os.X_OK.
+
+        This is the algorithm of acl(5). `acl` has the tag, permissions and id of each entry. Users other than
+        root count as having no capabilities.
         """
-        bits = mode >> 6 if self.uid == uid else mode >> 3 if gid in self.groups else mode
-        return not self.uid or bits & wanted == wanted
+        if self.uid in (0, uid):
+            return not self.uid or mode >> 6 & wanted == wanted
+        if not acl:
+            return (mode >> 3 if gid in self.groups else mode) & wanted == wanted
+        matching = [bits for tag, bits, id_ in acl if (tag, id_) == (USER, self.uid)] or [
+            bits
+            for tag, bits, id_ in acl
+            if (tag == GROUP and id_ in self.groups) or (tag == GROUP_OBJ and gid in self.groups)
+        ]
+        masked = [bits & mode >> 3 for bits in matching]  # the group's bits of the mode are the mask
+        return any(bits & wanted == wanted for bits in masked or [mode])
+
+    def passes_sticky_bit(self, directory_mode: int, directory_uid: int, file_uid: int) -> bool:
+        return not directory_mode & stat.S_ISVTX or self.uid in (0, directory_uid, file_uid)
 
 
 class Ownership(NamedTuple):
@@ -43,9 +68,8 @@ class MountView(NamedTuple):
 
     def allows_removal(self, user: LocalUser, directory: Ownership, file: Ownership) -> bool:
         """Whether the kernel would let the user unlink `file`, by the rules of may_delete in Linux."""
-        owners = 0, self._shown(directory).uid, self._shown(file).uid
-        is_kept = directory.mode & stat.S_ISVTX and user.uid not in owners
-        return not is_kept and self.allows(user, _WRITE | _SEARCH, directory)
+        passes = user.passes_sticky_bit(directory.mode, self._shown(directory).uid, self._shown(file).uid)
+        return passes and self.allows(user, _WRITE | _SEARCH, directory)
 
     def _shown(self, stored: Ownership) -> Ownership:
         return Ownership(

@@ -10,10 +10,10 @@ import struct
 from typing import Final, NamedTuple
 
 from aspenfs.errors import InvalidArgument
+from aspenfs.host.local_user import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
 
 ACCESS: Final = b"system.posix_acl_access"
 DEFAULT: Final = b"system.posix_acl_default"
-USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 1, 2, 4, 8, 16, 32
 
 _VERSION: Final = struct.pack("<I", 2)
 _ENTRY: Final = struct.Struct("<HHI")

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from aspenfs import errors
+from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs.tree import Attr, Caller, SetAttr
 
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 _NOW_NS: Final = 2_000_000_000  # between the kernel's request for "now" and our clock
-_ACCESS: Final = (stat.S_IRUSR, stat.S_IWUSR, stat.S_IRUSR | stat.S_IWUSR, stat.S_IRUSR | stat.S_IWUSR)
+_OPEN_ACCESS: Final = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
 
 class ProcessIds(Protocol):
@@ -27,6 +28,11 @@ class ProcessIds(Protocol):
     def pid(self) -> int: ...
 
 
+def access_of(flags: int) -> int:
+    """Returns the permission bits that open(2) needs for these flags."""
+    return _OPEN_ACCESS.get(flags & os.O_ACCMODE, os.R_OK | os.W_OK) | (os.W_OK if flags & os.O_TRUNC else 0)
+
+
 def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: bool) -> None:
     """Checks a create that found the file already made by another node.
 
@@ -34,8 +40,8 @@ def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: b
     which makes the kernel look the name up and check. Root is exempt, and so is an owner whose permission
     bits allow the open.
     """
-    wanted = _ACCESS[flags & os.O_ACCMODE] | (stat.S_IWUSR if flags & os.O_TRUNC else 0)
-    owns = owners_shown and caller.uid == attr.uid and attr.mode & wanted == wanted
+    may_open = LocalUser.of(caller.uid, caller.gid).may(access_of(flags), attr.mode, attr.uid, attr.gid)
+    owns = owners_shown and caller.uid == attr.uid and may_open
     if caller.uid and not owns:
         raise errors.Stale(f"inode {attr.ino} was created by another node")
 

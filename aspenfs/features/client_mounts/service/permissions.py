@@ -7,15 +7,16 @@ the owner of an inode passes every check of its mode, since it may change the mo
 import os
 import stat
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from aspenfs import errors
+from aspenfs.host.local_user import LocalUser
 from aspenfs.vfs import acl
 from aspenfs.vfs.permissions import SET_IDS, check_setattr
+from aspenfs.vfs.permissions import access_of as access_of
 from aspenfs.vfs.tree import Attr, SetAttr, Tree
 
 READ, WRITE, SEARCH = os.R_OK, os.W_OK, os.X_OK
-_OPEN_ACCESS: Final = {os.O_RDONLY: READ, os.O_WRONLY: WRITE, os.O_RDWR: READ | WRITE}
 
 
 class ExportUser(NamedTuple):
@@ -31,34 +32,18 @@ class ExportUser(NamedTuple):
 
     async def check(self, tree: Tree, attr: Attr, wanted: int, *, binds_owner: bool = False) -> None:
         """Raises AccessDenied unless the mode or the ACL of an inode grants all `wanted` bits (acl(5))."""
-        if self.owns(attr):
-            granted = attr.mode >> 6 if binds_owner and self.uid else wanted
-        else:
-            granted = attr.mode >> 3 if attr.gid == self.gid else attr.mode
+        entries: acl.Acl = []
+        if not self.owns(attr):
             with suppress(errors.NoAttribute, errors.NotSupported, errors.Stale):
                 entries = acl.parse(await tree.getxattr(attr.ino, acl.ACCESS))
-                granted = self._granted(entries, attr, wanted)
-        if granted & wanted != wanted:
+        elif not binds_owner:
+            return
+        if not LocalUser.of(self.uid, self.gid).may(wanted, attr.mode, attr.uid, attr.gid, entries):
             raise errors.AccessDenied("the user of this export lacks the permission")
-
-    def _granted(self, entries: acl.Acl, attr: Attr, wanted: int) -> int:
-        mask = attr.mode >> 3
-        for entry in entries:
-            if (entry.tag, entry.id) == (acl.USER, self.uid):
-                return entry.permissions & mask
-        groups = [
-            entry.permissions & mask
-            for entry in entries
-            if (entry.tag, entry.id) == (acl.GROUP, self.gid)
-            or (entry.tag, attr.gid) == (acl.GROUP_OBJ, self.gid)
-        ]
-        if groups:
-            return wanted if any(bits & wanted == wanted for bits in groups) else 0
-        return attr.mode
 
     def check_removal(self, directory: Attr, child: Attr) -> None:
         """Raises NotPermitted if the sticky bit of a directory protects an entry."""
-        if directory.mode & stat.S_ISVTX and not (self.owns(directory) or self.owns(child)):
+        if not LocalUser.of(self.uid, self.gid).passes_sticky_bit(directory.mode, directory.uid, child.uid):
             raise errors.NotPermitted("the directory is sticky")
 
     async def check_setattr(self, tree: Tree, attr: Attr, wanted: SetAttr, now_ns: int) -> SetAttr:
@@ -86,8 +71,3 @@ class ExportUser(NamedTuple):
 def check_mode(mode: int) -> None:
     if mode & SET_IDS:
         raise errors.NotPermitted("a client cannot make a file set-user-ID or set-group-ID")
-
-
-def access_of(flags: int) -> int:
-    """Returns the permission bits that open(2) needs for these flags."""
-    return _OPEN_ACCESS.get(flags & os.O_ACCMODE, READ | WRITE) | (WRITE if flags & os.O_TRUNC else 0)

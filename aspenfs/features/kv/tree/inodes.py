@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from aspenfs.features.kv.tree.attributes import OPENED, file_ownership, is_symlink
-from aspenfs.host.local_user import Ownership
+from aspenfs.host.local_user import LocalUser, Ownership
 from aspenfs.state_machine.types import Attributes, Record
 from aspenfs.vfs.values.paths import name_bytes_min
 
@@ -38,8 +38,9 @@ class Plan(NamedTuple):
 
     def may(self, found: Ownership, access: int) -> bool:
         """Whether the creator has these bits of "rwx", or can give them to itself."""
-        mode, uid, gid = found
-        return self.uid in (0, uid) or (mode >> 3 if gid == self.gid else mode & mode >> 3) & access == access
+        # Its supplementary groups are unknown, so it needs the bits with and without the file's group.
+        users = LocalUser.of(self.uid, self.gid), LocalUser.of(self.uid, self.gid, found.gid)
+        return self.uid == found.uid or all(user.may(access, *found) for user in users)
 
 
 class FileInode:
