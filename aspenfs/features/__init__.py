@@ -15,8 +15,8 @@ from aspenfs.features.record import Feature
 # In the order in which they are made, and in which the root directory lists their trees.
 MODULES: Final = (
     "aspenfs.features.files.feature",
-    "aspenfs.features.kv.feature",
     "aspenfs.features.access",
+    "aspenfs.features.kv.feature",
     "aspenfs.features.secrets.feature",
     "aspenfs.features.site.feature",
     "aspenfs.features.forge.feature",

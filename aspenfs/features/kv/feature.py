@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 
 def _make(resources: Resources) -> KVTree:
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.features.files import api as files
     from aspenfs.features.kv.service.locked_keys import inode_numbers
     from aspenfs.features.kv.tree.tree import KVTree
@@ -30,6 +31,7 @@ def _make(resources: Resources) -> KVTree:
         resources.mount,
         locks,
         resources.users,
+        resources.part(AccessCore).local.subject,
     )
     locks.numberers.append(partial(inode_numbers, tree.space))
     return tree
@@ -52,7 +54,7 @@ def _events(resources: Resources, tree: KVTree) -> EventDecoder:
 
 FEATURE: Final = Feature(
     name="kv",
-    requires=("files",),
+    requires=("files", "access"),
     make=_make,
     events=_events,
     commands={

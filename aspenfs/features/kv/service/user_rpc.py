@@ -15,7 +15,9 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
+from aspenfs.access.core.decision import UNRESTRICTED, decide
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.control.command import Call, Command, Cursor, Handler, ItemSubscription
 from aspenfs.control.protocol import CLIENT_ID_BYTES
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.kv_events import key_prefix
@@ -43,13 +45,24 @@ _ABORT: Final = types.put(_NO_KEY + b"-", b"", NO_LEASE)
 def with_users(commands: Mapping[str, Command], rights: KeyRights) -> dict[str, Command]:
     """Returns `commands` with the handlers for the users' socket. `kv.compact` gets none."""
     keys, leases = _UserKeys(rights), UserLeases(rights.space.store, rights.view)
+
+    def if_enabled(handler: Handler) -> Handler:
+        async def handle(call: Call) -> Any:
+            subject = rights.subjects(call.uid, call.gid)._replace(
+                acl=UNRESTRICTED.acl
+            )  # a lease has no path
+            decide(subject, SecretsOperation.UPDATE, "keys").require()
+            return await handler(call)
+
+        return handle
+
     handlers = {
         "kv.range": keys.range,
         "kv.txn": keys.txn,
         "kv.delete_range": keys.delete_range,
         "kv.watch": keys.watch,
-        "lease.grant": leases.grant,
-        "lease.keepalive": leases.for_owner(commands["lease.keepalive"].handler),
+        "lease.grant": if_enabled(leases.grant),
+        "lease.keepalive": if_enabled(leases.for_owner(commands["lease.keepalive"].handler)),
         "lease.revoke": leases.for_owner(commands["lease.revoke"].handler),
         "lease.list": leases.list,
     }
@@ -66,7 +79,8 @@ def shows_event(rights: KeyRights, user: LocalUser, prefix: str, event: StreamEv
     start = (key_prefix(prefix) or KEYS)[len(KEYS) :]
     judge = UserAccess(rights, user, (start, types.prefix_end(start)))
     revision = event.revision if event.type == "kv.write" else event.revision - 1
-    if not judge.finds(key, revision):
+    is_allowed = decide(judge.subject, SecretsOperation.READ, f"events/{event.subject}").is_allowed
+    if not is_allowed or not judge.finds(key, revision):
         return False
     record = rights.space.store.get(KEYS + key, revision=revision)
     return record is not None and judge.reads(key, record.attributes, revision)

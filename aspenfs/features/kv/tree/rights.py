@@ -2,7 +2,8 @@
 
 The kernel checks the modes and owners that this tree reports, and cannot be asked about a key that is gone or
 about another process. So its rules (`host/local_user.py`) are applied here to the same attributes. Keys have
-no ACLs. See docs/dev/design/control-socket.md, "The users' socket".
+no ACLs. A disabled identity and a `deny` on keys/ come first.
+See docs/dev/design/control-socket.md, "The users' socket".
 """
 
 import os
@@ -14,6 +15,8 @@ from itertools import takewhile
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.decision import Decision, Listed, SubjectOfUser, decide, unrestricted
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
@@ -23,6 +26,7 @@ from aspenfs.vfs.values.paths import levels, place_of
 
 CHANGES_MAX: Final = 10_000  # of directories' modes and owners, remembered to judge older versions of keys
 _WITNESSES_MAX: Final = 16  # keys that are read to prove the age of a directory
+_READ: Final = SecretsOperation.READ
 _MOUNT_ROOT: Final = Ownership(stat.S_IFDIR | 0o755, 0, 0)
 
 
@@ -33,8 +37,8 @@ class KeyRights:
     versions of its keys to every watch.
     """
 
-    def __init__(self, space: KeySpace, view: MountView) -> None:
-        self.space, self.view = space, view
+    def __init__(self, space: KeySpace, view: MountView, subjects: SubjectOfUser = unrestricted) -> None:
+        self.space, self.view, self.subjects = space, view, subjects
         self._former: dict[bytes, deque[tuple[int, Record | None]]] = {}  # marker, and its end's revision
         self._order = deque[tuple[int, bytes]]()  # revision and prefix of each change
         self._listeners: set[Callable[[], None]] = set()
@@ -116,13 +120,36 @@ class UserAccess:
     """One user's rights to the keys of a request for the user keys [start, end); by default, to keys that it
     names. It caches verdicts, so it must not be used across an await.
 
-    A name that the request does not give needs the right to list its directory.
+    A name that the request does not give needs the right to list its directory. Raises AccessDenied if the
+    user is disabled, or denied the start of the range; that ends a watch too.
     """
 
     def __init__(self, rights: KeyRights, user: LocalUser, keys: tuple[bytes, bytes] | None = None) -> None:
         self._rights, self._view, self._space, self._user = rights, rights.view, rights.space, user
         self._named = None if keys is None else _named_directory(*keys)
         self._verdicts: dict[tuple[bytes, int], bool] = {}
+        self.subject = rights.subjects(user.uid, user.gid)
+        if keys is not None:
+            self._decide(keys[0], _READ).require()
+
+    def _decide(self, key: bytes, action: SecretsOperation, listed: Listed | None = None) -> Decision:
+        return decide(self.subject, action, "keys/" + key.decode(errors="surrogateescape"), listed)
+
+    def _by_modes(self, key: bytes, action: SecretsOperation, act: str, is_open: bool) -> Decision:
+        rule = "the modes and owners of its path allow it" if is_open else str(self.denied(act, key))
+        return self._decide(key, action, Listed(is_open, rule))
+
+    def decide(self, key: bytes, action: SecretsOperation) -> Decision:
+        """Decides whether the user may read, delete or else write a key, which need not exist."""
+        record = self._space.store.get(KEYS + key)
+        if action is _READ:
+            return self._read(key, record)
+        if action is SecretsOperation.DELETE:
+            return self._removal(key, record)
+        if record is not None:
+            return self._write(key, self.file(record.attributes))
+        path = [level.directory for level in levels(self.parent(key))]
+        return self._write(key, self.directory(next(filter(self._space.is_directory, reversed(path)), b"")))
 
     def file(self, attributes: Attributes) -> Ownership:
         return file_ownership(attributes, self._space.uid, self._space.gid)
@@ -144,7 +171,7 @@ class UserAccess:
             return False
         now = self._space.store.get(KEYS + key)
         is_open = now is None or self._view.allows(self._user, os.R_OK, self.file(now.attributes))
-        return is_open and self.finds(key, revision)
+        return is_open and self._decide(key, _READ).is_allowed and self.finds(key, revision)
 
     def sees(self, event: Event, revision: int) -> bool:
         """Whether a watch may show an event: the version that it has made, or else the one it has deleted."""
@@ -159,6 +186,7 @@ class UserAccess:
         return (
             previous is not None
             and self._view.allows(self._user, os.R_OK, self.file(previous.attributes))
+            and self._decide(key[len(KEYS) :], _READ).is_allowed
             and self.finds(key[len(KEYS) :], revision - 1)
         )
 
@@ -179,14 +207,17 @@ class UserAccess:
         if self._named is None:
             self.require_read(start)
         elif not self._enters(self._named, 0):
-            raise self.denied("list", self._named)
+            self._by_modes(self._named, SecretsOperation.LIST, "list", False).require()
 
     def require_read(self, key: bytes) -> Record | None:
         """Returns a key's record, or None if it is absent. Raises AccessDenied."""
         record = self._space.store.get(KEYS + key)
-        if not (self.finds(key) if record is None else self.reads(key, record.attributes, 0)):
-            raise self.denied("read", key)
+        self._read(key, record).require()
         return record
+
+    def _read(self, key: bytes, record: Record | None) -> Decision:
+        is_open = self.finds(key) if record is None else self.reads(key, record.attributes, 0)
+        return self._by_modes(key, _READ, "read", is_open)
 
     def parent(self, key: bytes) -> bytes:
         """Returns the prefix of the directory that a key's file is in, or would be in."""
@@ -194,22 +225,23 @@ class UserAccess:
 
     def require_removal(self, key: bytes, record: Record | None) -> None:
         """Raises AccessDenied unless the user may unlink a key. An absent one counts as the user's own."""
+        self._removal(key, record).require()
+
+    def _removal(self, key: bytes, record: Record | None) -> Decision:
         file = self.file(record.attributes) if record else Ownership(0, self._user.uid, 0)
-        if not (
-            self.finds(key) and self._view.allows_removal(self._user, self.directory(self.parent(key)), file)
-        ):
-            raise self.denied("delete", key)
+        is_open = self._view.allows_removal(self._user, self.directory(self.parent(key)), file)
+        return self._by_modes(key, SecretsOperation.DELETE, "delete", is_open and self.finds(key))
 
     def require_write(self, key: bytes, target: Ownership) -> None:
         """Raises AccessDenied unless the user may write `target`: a key's file, or the directory that is to
         get the key. A symbolic link cannot be written.
         """
-        if (
-            not self.finds(key)
-            or stat.S_ISLNK(target.mode)
-            or not self._view.allows(self._user, os.W_OK, target)
-        ):
-            raise self.denied("write", key)
+        self._write(key, target).require()
+
+    def _write(self, key: bytes, target: Ownership) -> Decision:
+        is_open = not stat.S_ISLNK(target.mode) and self._view.allows(self._user, os.W_OK, target)
+        action = SecretsOperation.CREATE if stat.S_ISDIR(target.mode) else SecretsOperation.UPDATE
+        return self._by_modes(key, action, "write", is_open and self.finds(key))
 
     def denied(self, act: str, key: bytes) -> errors.AccessDenied:
         path = key.decode(errors="backslashreplace")

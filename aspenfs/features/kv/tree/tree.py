@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from aspenfs import errors
+from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.invalidations import invalidations
@@ -69,6 +70,7 @@ class KVTree(Tree):
         mount: Mount | None = None,
         locks: Locks | None = None,
         view: MountView | None = None,
+        subjects: SubjectOfUser = unrestricted,
     ) -> None:
         """Creates the tree. `locks` is the mount's lock manager; without it, flock(2) and fcntl(2) are
         refused. `view` is given if other users reach the keys on their socket.
@@ -76,7 +78,7 @@ class KVTree(Tree):
         self._opening: list[int] = []  # inodes that a waiting `create` will return, so they are not forgotten
         self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
-        self.rights = None if view is None else KeyRights(self.space, view)
+        self.rights = None if view is None else KeyRights(self.space, view, subjects)
 
     @property
     def origin(self) -> object:

@@ -31,7 +31,8 @@ class LineFile(OpenFile):
     It needs no lock, because the kernel sends one write of an inode at a time.
 
     It outlasts a handover between two lines. After a crash it gives EIO if it has been written to, because
-    the successor repeats a write that was under way. `changed` is `Mount.file_changed`.
+    the successor repeats a write that was under way. `changed` is `Mount.file_changed`. `check` raises if
+    `opener`, a uid and a gid or empty for an operator, may write no more.
     """
 
     direct_io = needs_flush = True
@@ -46,7 +47,10 @@ class LineFile(OpenFile):
         *,
         is_begun: bool = False,
         failed: Sequence[Any] = (),
+        opener: Sequence[int] = (),
+        check: Callable[[], None] = lambda: None,
     ) -> None:
+        self._opener, self._check = opener, check
         self._publisher = FilePublisher(FailedWrite(*failed) if failed else None)
         self._topics, self._place, self._pid = topics, place, pid
         self._unfinished = budget.new_buffer()
@@ -58,7 +62,8 @@ class LineFile(OpenFile):
     def describe(self) -> tuple[Any, ...] | None:
         if self._is_writing or self._unfinished or not self._unfinished.is_whole or self._recoder:
             return None
-        return self._pid, not self._may_be_marked, *(self._publisher.failed or ())
+        ids = (self._pid, *self._opener) if self._opener else self._pid  # older releases need one field
+        return ids, not self._may_be_marked, *(self._publisher.failed or ())
 
     async def read(self, offset: int, size: int) -> bytes:
         return b""
@@ -73,6 +78,7 @@ class LineFile(OpenFile):
             self._is_written = True
             self._changed(self)
         try:
+            self._check()
             if lines := self._split(self._recoded(data)):
                 await (self._decide(lines) if self._place.group else self._publish(lines))
         except errors.AspenError as error:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import math
+from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
@@ -57,10 +58,16 @@ class NextFile(OpenFile):
 
     direct_io = endless = True
 
-    def __init__(self, topics: Topics, chunks: RefcountedChunks, place: TopicPath) -> None:
+    def __init__(
+        self,
+        topics: Topics,
+        chunks: RefcountedChunks,
+        place: TopicPath,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
         if topics.group(place.topic, place.group)[0].is_partitioned:
             raise errors.NotSupported("a partitioned group needs members: use `aspen topic consume`")
-        self._topics, self._chunks, self._place = topics, chunks, place
+        self._topics, self._chunks, self._place, self._check = topics, chunks, place, check
         self._delivery: MessageDelivery | None = None
         self._leasing: Signal | None = None
         self._failure: Exception | None = None
@@ -71,6 +78,7 @@ class NextFile(OpenFile):
         return f"{delivery.id}\n".encode()
 
     def _can_lease(self) -> bool:
+        self._check()
         self._place.find(self._topics)
         group, lanes = self._topics.group(self._place.topic, self._place.group)
         return group.can_deliver([lane.end for lane in lanes])
@@ -122,8 +130,15 @@ class ReceiveFile(NextFile):
     A delivery that was requested in time is awaited; otherwise it would reach nobody and count as failed.
     """
 
-    def __init__(self, topics: Topics, chunks: RefcountedChunks, place: TopicPath, clock: Clock) -> None:
-        super().__init__(topics, chunks, place)
+    def __init__(
+        self,
+        topics: Topics,
+        chunks: RefcountedChunks,
+        place: TopicPath,
+        clock: Clock,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(topics, chunks, place, check)
         self._clock, self._deadline_ns = clock, clock.monotonic_ns() + place.number * 1_000_000
         self._is_empty = False
 

@@ -94,6 +94,22 @@ class TopicStreamFile(OpenFile):
             self._closed()
 
 
+class StreamHandle(OpenFile):
+    """One opener's share of a window. `check` raises if that user may read no more."""
+
+    direct_io = True
+
+    def __init__(self, window: TopicStreamFile, check: Callable[[], None]) -> None:
+        self._window, self._check = window, check
+
+    async def read(self, offset: int, size: int) -> bytes:
+        self._check()
+        return await self._window.read(offset, size)
+
+    async def release(self) -> None:
+        await self._window.release()
+
+
 class TopicStreamFiles:
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog

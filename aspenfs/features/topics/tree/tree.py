@@ -1,7 +1,8 @@
 """The tree topics/: its names, attributes and access checks. The open files are in the other modules.
 
 The kernel caches nothing of this tree, so a publish invalidates nothing. Mode bits cannot express a topic's
-lists of users; open(2) checks those.
+lists of users; open(2) checks those. A file that goes on publishing or consuming ends if its opener is
+disabled or denied.
 """
 
 import json
@@ -9,6 +10,7 @@ import os
 import re
 import stat
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Literal
 
 from aspenfs import errors
@@ -21,7 +23,7 @@ from aspenfs.features.topics.tree.drafts import MessageDraftFile, MessageDrafts,
 from aspenfs.features.topics.tree.layout import ACCESS, FIXED, TopicPath, TopicPathKind
 from aspenfs.features.topics.tree.line_files import LineFile
 from aspenfs.features.topics.tree.message_files import NextFile, PayloadFile, ReceiveFile
-from aspenfs.features.topics.tree.stream_file import TopicStreamFiles
+from aspenfs.features.topics.tree.stream_file import StreamHandle, TopicStreamFiles
 from aspenfs.host.local_user import LocalUser, Ownership
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
@@ -184,11 +186,18 @@ class TopicsTree(Tree):
     def _admit(self, place: TopicPath, caller: Caller) -> None:
         self._require(place, caller.uid, caller.gid, lambda gid: in_group(caller, gid))
 
+    def _recheck(self, place: TopicPath, *opener: int) -> None:
+        """Raises AccessDenied if the uid and gid that opened a file have since been disabled or denied."""
+        if opener:
+            act = ACCESS[place.kind].act
+            decide(self._subjects(*opener), *_request(place.topic, act, place.group, _verb(place))).require()
+
     def _require(self, place: TopicPath, uid: int, gid: int, is_member: Callable[[int], bool]) -> None:
         place.find(self.topics)
         if (act := ACCESS[place.kind].act) is not None and uid not in (0, self._resources.uid):
-            verb = place.kind.name.lower() if ACCESS[place.kind].mode & stat.S_IWUSR else "receive"
-            self.decide(self._subjects(uid, gid), place.topic, act, is_member, place.group, verb).require()
+            self.decide(
+                self._subjects(uid, gid), place.topic, act, is_member, place.group, _verb(place)
+            ).require()
 
     def decide(
         self,
@@ -199,7 +208,7 @@ class TopicsTree(Tree):
         group: str = "",
         verb: str = "receive",
     ) -> Decision:
-        """Decides for a local user, whose gids `is_member` knows. The paths are those of the HTTP API."""
+        """Decides for a local user, whose gids `is_member` knows."""
         uid, role = subject.identity.uid, "publisher" if act == "publish" else "consumer"
         assert uid is not None
         if uid in (0, self._resources.uid):
@@ -209,9 +218,7 @@ class TopicsTree(Tree):
         else:
             advice = f"root lists who may, with `aspen topic set {topic} --{role} USER`"
             listed = Listed(False, f"uid {uid} may not {act} in topic {topic}: {advice}")
-        below = act if act == "publish" else f"groups/{group}/{verb}" if group else "stream"
-        action = SecretsOperation.READ if below == "stream" else SecretsOperation.UPDATE
-        return decide(subject, action, f"topics/{topic}/{below}", listed)
+        return decide(subject, *_request(topic, act, group, verb), listed)
 
     def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind, group: str = "") -> None:
         """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if
@@ -234,6 +241,8 @@ class TopicsTree(Tree):
         self._admit(place, caller)
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             _check_writable(place)
+        opener = () if self._is_operator(caller) else (caller.uid, caller.gid)
+        check = partial(self._recheck, place, *opener)
         match place.kind:
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
                 return _FiguresFile(self._text(place))
@@ -243,17 +252,18 @@ class TopicsTree(Tree):
                 await self.topics.store.committed(self.topics.store.revision)
                 return payload
             case TopicPathKind.NEXT:
-                return NextFile(self.topics, self._chunks, place)
+                return NextFile(self.topics, self._chunks, place, check)
             case TopicPathKind.RECEIVE:
-                return ReceiveFile(self.topics, self._chunks, place, self._resources.clock)
+                return ReceiveFile(self.topics, self._chunks, place, self._resources.clock, check)
             case TopicPathKind.STREAM:
-                return self._streams.open(place)
+                return StreamHandle(self._streams.open(place), check)
             case TopicPathKind.DRAFT:
                 draft = self._drafts.numbered(place.number)
                 if flags & os.O_TRUNC:
                     draft.truncate(0)
                 return MessageDraftFile(draft)
-        return LineFile(self.topics, place, self._budget, caller.pid, self._resources.mount.file_changed)
+        changed = self._resources.mount.file_changed
+        return LineFile(self.topics, place, self._budget, caller.pid, changed, opener=opener, check=check)
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         """Truncates a draft. Its mode, owner and times, which `cp -p` and `mv` set, are ignored: a message
@@ -349,8 +359,30 @@ class TopicsTree(Tree):
             case TopicPathKind.MESSAGE:
                 place.find(self.topics)
                 return PayloadFile(self.topics, self._chunks, self._message(place))
-        (pid, is_begun, *failed), changed = description, self._resources.mount.file_changed
-        return LineFile(self.topics, place, self._budget, pid, changed, is_begun=is_begun, failed=failed)
+        (ids, is_begun, *failed), changed = description, self._resources.mount.file_changed
+        pid, *opener = [ids] if isinstance(ids, int) else ids
+        check = partial(self._recheck, place, *opener)
+        return LineFile(
+            self.topics,
+            place,
+            self._budget,
+            pid,
+            changed,
+            is_begun=is_begun,
+            failed=failed,
+            opener=opener,
+            check=check,
+        )
+
+
+def _verb(place: TopicPath) -> str:
+    return place.kind.name.lower() if ACCESS[place.kind].mode & stat.S_IWUSR else "receive"
+
+
+def _request(topic: str, act: str | None, group: str, verb: str) -> tuple[SecretsOperation, str]:
+    """Returns the capability and the path that policies have for an act: those of the HTTP API."""
+    below = act if act == "publish" else f"groups/{group}/{verb}" if group else "stream"
+    return SecretsOperation.READ if below == "stream" else SecretsOperation.UPDATE, f"topics/{topic}/{below}"
 
 
 def _check_writable(place: TopicPath) -> None:
