@@ -155,12 +155,13 @@ async def _end(resources: Resources, core: AccessCore) -> None:
 
 
 async def _run(resources: Resources, core: AccessCore) -> None:
-    """Runs the audit trail's tasks and the periodic maintenance."""
+    """Runs the audit trail's tasks, the rechecks of sessions and the periodic maintenance."""
     import logging
 
     import trio
 
     from aspenfs.access.core.maintenance import SecretsMaintenance
+    from aspenfs.access.service import rechecks
     from aspenfs.access.service.audit.copies import copy_records
     from aspenfs.host.periodic import repeat
 
@@ -173,6 +174,7 @@ async def _run(resources: Resources, core: AccessCore) -> None:
     maintenance = SecretsMaintenance(core)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_trail(core).run)
+        nursery.start_soon(rechecks.run, core)
         nursery.start_soon(repeat, _DENIALS_S, publish_denials)
         nursery.start_soon(copy_records, core, _trail(core).batches, _trail(core).copy_problems)
         while True:

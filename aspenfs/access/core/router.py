@@ -61,6 +61,13 @@ class CallerCredentials(NamedTuple):
     certificates: tuple[bytes, ...] = ()  # the chain that it has shown in TLS, as DER with its own first
 
 
+class OpenSession(NamedTuple):
+    """Access that outlasts a request. `service/rechecks.py` calls `check`, and `end` with its error."""
+
+    check: Callable[[], Awaitable[None]]
+    end: Callable[[errors.AspenError], None]
+
+
 class AccessCore:
     """The entry point of access control on one node, and through it of the secrets engines.
 
@@ -97,6 +104,7 @@ class AccessCore:
         self._opened: tuple[bytes, UnsealedCore] | None = None
         self._hashed: Callable[[str], str] | None = None
         self.local = LocalSubjects(store, clock, host, owner, accounts, self._record)
+        self.sessions: set[OpenSession] = set()
         self.denials = Denials(store, self.opened)
 
     def register(self, engine_types: Mapping[str, EngineType]) -> None:
@@ -347,6 +355,7 @@ class AccessCore:
         allows: Callable[["Authorizer"], bool],
         *,
         is_repeated: bool = False,
+        barrier: bool = True,
     ) -> "Authorizer":
         """Authenticates a caller like `admit`, after a barrier, and refuses it unless `allows` returns true.
 
@@ -355,7 +364,8 @@ class AccessCore:
         """
         if self.seal.takeover is not None:
             await self.seal.takeover.wait()
-        await self.store.barrier()
+        if barrier:
+            await self.store.barrier()
         opened = await self._prepared()
         entry = self._entry(caller, operation, (await opened.path_hashes.load())(path))
         with nullcontext() if is_repeated else entry:

@@ -17,6 +17,7 @@ from starlette.exceptions import HTTPException
 from aspenfs import errors
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.access.service import rechecks
 from aspenfs.access.web import envelope, vault
 from aspenfs.limits import HTTP_LINGER_S, HTTP_SEND_BYTES
 from aspenfs.web.json_body import BodyReader, parse
@@ -26,8 +27,6 @@ log = logging.getLogger(__name__)
 
 PREFIX: Final = "/api/v1"  # every path below /v1/ may belong to a secrets engine
 EVENT_STREAM: Final = b"text/event-stream"
-_CHECK_S: Final = 2.0  # between two checks of a lasting request's token
-_MAJORITY_S: Final = 5.0  # for one such check, which outlasts an election
 _STATUS: Final = (  # where it differs from Vault's API
     (errors.FutureRevision, 400),
     (errors.Compacted, 410),
@@ -57,15 +56,22 @@ def check_fields(given: object, known: Collection[str], what: str) -> None:
 class Permit:
     """The permission for one request. `authorizer` has the caller's policies as of the last check."""
 
-    def __init__(self, authorizer: Authorizer, check: Callable[[], Awaitable[Authorizer]]) -> None:
-        self.authorizer, self._check = authorizer, check
+    def __init__(
+        self,
+        authorizer: Authorizer,
+        check: Callable[[], Awaitable[Authorizer]],
+        catch_up: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+    ) -> None:
+        self.authorizer, self._check, self._catch_up = authorizer, check, catch_up
 
     async def renew(self) -> None:
         """Checks the token and its policies again. Raises AccessDenied, Sealed or NoQuorum."""
-        with trio.move_on_after(_MAJORITY_S):
-            self.authorizer = await self._check()
-            return
-        raise errors.NoQuorum("this node has no majority, so it cannot check the token: use another node")
+        await self._catch_up()
+        await self.check()
+
+    async def check(self) -> None:
+        """Is `renew` for a caller that has waited for a barrier."""
+        self.authorizer = await self._check()
 
 
 class ApiExchange:
@@ -101,7 +107,9 @@ class ApiExchange:
         """Checks and audits the caller, as `AccessCore.permit` does."""
         asked = self.credentials, operation, path, allows
         return Permit(
-            await self._secrets.permit(*asked), lambda: self._secrets.permit(*asked, is_repeated=True)
+            await self._secrets.permit(*asked),
+            lambda: self._secrets.permit(*asked, is_repeated=True, barrier=False),
+            lambda: rechecks.catch_up(self._secrets),
         )
 
     @asynccontextmanager
@@ -121,9 +129,7 @@ class ApiExchange:
 
         async def keep_checking() -> None:
             try:
-                while True:
-                    await trio.sleep(_CHECK_S)
-                    await permit.renew()
+                await rechecks.hold(self._secrets, permit.check)
             except errors.AspenError as error:
                 failures.append(error)
                 nursery.cancel_scope.cancel()

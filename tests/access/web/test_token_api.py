@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from aspenfs.access.core.policies.policy import Acl, AclPolicy
 from aspenfs.access.core.request import CallerIdentity
 from aspenfs.access.core.router import Authorizer
+from aspenfs.access.service import rechecks
 from aspenfs.events.core import kv_events
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.stream import EventStream
@@ -77,6 +78,7 @@ class World(Node):
             ],
             64,
         )
+        self.nursery.start_soon(rechecks.run, core)
         self.port = await self.nursery.start(self.server.serve_tcp, "127.0.0.1:0")
         await self.topics.create("t")
         await self.topics.create_group("t", "g")

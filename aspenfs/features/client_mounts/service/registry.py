@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.access.core.decision import decide
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.storage import EngineStorage
@@ -230,7 +231,7 @@ class Registry:
     # --- admission ---
 
     async def admit(self, token: str, export: str, remote: str) -> Grant:
-        """Like `check`, for a new connection, which the audit trail records."""
+        """Like `check`, for a new connection, whose outcome the audit trail records."""
         client = ""
         try:
             grant = await self.check(token, export, remote)
@@ -240,7 +241,8 @@ class Registry:
             if self._secrets.seal.is_open:
                 with suppress(errors.AccessDenied):
                     caller = CallerCredentials(token, remote=remote, client=client)
-                    await self._secrets.admit(caller, _admission_path(export))
+                    asked = SecretsOperation.READ, _admission_path(export)
+                    await self._secrets.permit(caller, *asked, lambda _: bool(client), barrier=False)
 
     async def check(self, token: str, export: str, remote: str) -> Grant:
         """Returns what a token is admitted to now. Raises AccessDenied. Call it after a barrier."""
@@ -249,9 +251,8 @@ class Registry:
             identity = await opened.tokens.authenticate(token, remote, is_use=False)
         except errors.AccessDenied as error:
             raise errors.AccessDenied(str(error).removeprefix("permission denied: ")) from None
-        is_allowed = (await opened.policies.acl(identity)).allows(
-            SecretsOperation.READ, _admission_path(export)
-        )
+        subject = await self._secrets.subject_of(identity)
+        is_allowed = decide(subject, SecretsOperation.READ, _admission_path(export)).is_allowed
         if not is_allowed or (stored := await self.find(export)) is None:
             raise errors.AccessDenied(f"the export {export} is deleted, or this token may not use it")
         return Grant(stored, await self._name(identity), identity)

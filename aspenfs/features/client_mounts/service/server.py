@@ -15,7 +15,8 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.router import AccessCore, OpenSession
+from aspenfs.access.service import rechecks
 from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
@@ -46,9 +47,8 @@ log = logging.getLogger(__name__)
 
 SESSIONS_MAX: Final = 1024  # of one member
 TOKEN_SESSIONS_MAX: Final = 256  # of one holder on one member, so that it cannot lock the others out
-CHECK_S: Final = 2.0  # between two checks of each token
+CHECK_S: Final = rechecks.PERIOD_S
 _CERTIFICATE_S: Final = 5.0  # between two checks of each certificate
-_CUT_OFF_S: Final = 6.0  # without a majority, a member cannot learn of revocations; an election takes less
 _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
 _UNSENT_BYTES: Final = 256 * KIB
 
@@ -81,6 +81,8 @@ class ClientServer:
         self._is_running, self._is_stopping = trio.Event(), False
         self._counts = Counter[str]()
         self._contact: tuple[Any, ...] = ()  # as the clients have it
+        self._access = resources.part(AccessCore)
+        self._connected = OpenSession(self._check_channels, self._send_elsewhere)  # stands for all channels
         port.accept_clients(self._greeted)
 
     async def run(self) -> None:
@@ -94,8 +96,7 @@ class ClientServer:
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
             self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
-            self._tasks.start_soon(repeat, _CERTIFICATE_S, self._check_certificates)
-            await repeat(CHECK_S, self.check_tokens)
+            await repeat(_CERTIFICATE_S, self._check_certificates)
 
     # --- admission ---
 
@@ -146,6 +147,7 @@ class ClientServer:
         session.admit(grant, host)
         assert self._tasks is not None
         channel = self._channels[key] = ClientChannel(stream, session, attach, host, self._tasks, self._ended)
+        self._access.sessions.add(self._connected)
         self._ends_at.pop(key, None)
         self._renews_at.setdefault(key, 0.0)
         with suppress(OSError):  # the client has gone already
@@ -215,15 +217,13 @@ class ClientServer:
         """Ends the sessions that are no longer allowed, and sends the clients elsewhere if this member cannot
         tell.
         """
-        if not self._channels:
-            return
-        try:
-            with trio.fail_after(_CUT_OFF_S):
-                await self.resources.store.barrier()
-        except (trio.TooSlowError, errors.AspenError):
-            for channel in self._channels.values():
-                channel.give_up("the member cannot reach a majority", returns=False)
-            return
+        await rechecks.recheck(self._access)
+
+    def _send_elsewhere(self, cause: errors.AspenError) -> None:
+        for channel in self._channels.values():
+            channel.give_up("the member cannot reach a majority", returns=False)
+
+    async def _check_channels(self) -> None:
         contact, former = self.contact(), self._contact
         self._contact = contact
         for key, channel in list(self._channels.items()):
@@ -311,6 +311,8 @@ class ClientServer:
     def _ended(self, channel: ClientChannel) -> None:
         key = channel.session.key
         del self._channels[key]
+        if not self._channels:
+            self._access.sessions.discard(self._connected)
         self._counts.update(_traffic(channel))
         log.info("clients: client=%s disconnected: %s", channel.session.grant.client, channel.cause)
         self._ends_at[key] = channel.heard_at + SESSION_S

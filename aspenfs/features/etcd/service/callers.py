@@ -18,7 +18,7 @@ from aspenfs.lru import Lru
 
 TOKEN_USER: Final = "@token"  # the user whose password is a token; etcd's clients can only send passwords
 _NEEDS_MAX: Final = 5 * TXN_OPS_MAX  # in one check: a transaction's compares, and both branches with leases
-_RECHECK_S: Final = 2.0  # between two checks of a stream's token, or of a certificate
+_RECHECK_S: Final = 2.0  # between two checks of a certificate
 _CREDENTIAL_CHARS_MAX: Final = 8_192  # of a name, a password or a token
 _CERTIFICATES_BYTES_MAX: Final = 16 * MIB  # of the chains whose tokens are kept
 _REFUSALS: Final = (errors.AccessDenied, errors.InvalidArgument, errors.NotFound)
@@ -131,7 +131,7 @@ class EtcdCaller:
     async def keep_checking(self, needs: Sequence[Need]) -> None:
         """Checks `needs` and those of `lasting` again and again, until that raises."""
         while True:
-            await asyncio.sleep(_RECHECK_S)
-            current = list({*needs, *self.lasting.values()})
-            for first in range(0, len(current) or 1, _NEEDS_MAX):
-                await self.check(current[first : first + _NEEDS_MAX], is_repeated=True)
+            async with self._link.next_recheck():
+                current = list({*needs, *self.lasting.values()})
+                for first in range(0, len(current) or 1, _NEEDS_MAX):
+                    await self.check(current[first : first + _NEEDS_MAX], is_repeated=True)

@@ -6,8 +6,8 @@ sends is read at once: a slow client of the API must not hold up the others.
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_LEADERLESS_SECONDS, 
 
 _CALL_CONNECTIONS_MAX: Final = 32  # further calls get Overloaded
 _WATCH_CONNECTIONS_MAX: Final = 512  # likewise; the rest of the daemon's connections is for other programs
+_RECHECKS_MAX: Final = 32  # of streams at a time, so that a round leaves room for other calls
 _VIEW_S: Final = 1.0  # between two requests for the view
 
 Receiver = Callable[[protocol.Message], object]  # gets each {item}, and at last a {result} or an {error}
@@ -109,6 +110,19 @@ class DaemonLink:
         self.start_watch = _Pool(path, _WATCH_CONNECTIONS_MAX).start
         self.view: Mapping[str, Any] = {}
         self.lost_leader = asyncio.Event()  # is set while there is none, for longer than an election takes
+        self._recheck: asyncio.Task[Any] | None = None
+        self._recheck_turns = asyncio.Semaphore(_RECHECKS_MAX)
+
+    @asynccontextmanager
+    async def next_recheck(self) -> AsyncIterator[None]:
+        """Runs its block in the daemon's next round of rechecks. All streams share one request for that."""
+        if self._recheck is None or self._recheck.done():
+            self._recheck = asyncio.create_task(self.call("etcd.recheck", {}))
+            # Its error must count as retrieved also if the last stream has ended meanwhile.
+            self._recheck.add_done_callback(lambda task: task.cancelled() or task.exception())
+        await asyncio.shield(self._recheck)
+        async with self._recheck_turns:
+            yield
 
     async def call(
         self, method: str, params: Mapping[str, Any], on_item: Callable[[Any], object] = lambda item: None

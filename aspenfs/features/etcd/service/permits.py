@@ -3,9 +3,12 @@
 from functools import partial
 from typing import Any, Final
 
+import trio
+
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.access.service import rechecks
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command
 from aspenfs.features.etcd.core import rights
@@ -23,7 +26,18 @@ def permit_commands(resources: Resources) -> dict[str, Command]:
         "etcd.login": Command(partial(_login, secrets), small=True),
         "etcd.certificate": Command(partial(_certificate, secrets), small=True),
         "etcd.permit": Command(partial(_permit, secrets, resources.store), small=True),
+        "etcd.recheck": Command(partial(_await_recheck, secrets), small=True),
     }
+
+
+async def _await_recheck(secrets: AccessCore, call: Call) -> None:
+    """Returns when the streams are due for a recheck. Raises the error that ends all of them."""
+
+    async def check() -> None:
+        waiting.cancel()
+
+    with trio.CancelScope() as waiting:
+        await rechecks.hold(secrets, check)
 
 
 async def _login(secrets: AccessCore, call: Call) -> Any:

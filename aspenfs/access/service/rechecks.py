@@ -1,0 +1,72 @@
+"""The loop that rechecks all open sessions: lasting HTTP requests, client mounts, and etcd's streams.
+
+A token can expire without any change of the store, so the loop goes by the clock. Entrances that decide each
+request, read and write anew need no session.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, NoReturn
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.router import AccessCore, OpenSession
+
+log = logging.getLogger(__name__)
+
+PERIOD_S: Final = 2.0
+_MAJORITY_S: Final = 6.0  # without a majority, a node cannot learn of revocations; an election takes less
+
+
+async def run(core: AccessCore) -> None:
+    """Rechecks the sessions until cancelled."""
+    while True:
+        await trio.sleep(PERIOD_S)
+        await recheck(core)
+
+
+async def recheck(core: AccessCore) -> None:
+    """Checks each session after one barrier, and ends those that fail. Without a majority it ends all."""
+    if not (sessions := list(core.sessions)):
+        return
+    try:
+        await catch_up(core)
+    except errors.AspenError as error:
+        for session in core.sessions.intersection(sessions):
+            session.end(error)
+        return
+    for session in sessions:
+        try:
+            if session in core.sessions:
+                await session.check()
+        except errors.AspenError as error:
+            session.end(error)
+        except Exception:
+            log.exception("access: the check of a session failed")
+            session.end(errors.RemoteFailure("the daemon failed at a check of access; its log has the cause"))
+        await trio.lowlevel.checkpoint()
+
+
+async def catch_up(core: AccessCore) -> None:
+    """Waits until this node has all revocations. Raises NoQuorum, or the error of the barrier."""
+    with trio.move_on_after(_MAJORITY_S):
+        await core.store.barrier()
+        return
+    raise errors.NoQuorum("this node has no majority, so it cannot check the token: use another node")
+
+
+async def hold(core: AccessCore, check: Callable[[], Awaitable[None]]) -> NoReturn:
+    """Keeps a session open until it is cancelled. Raises the error that ends the session."""
+    causes, ended = list[errors.AspenError](), trio.Event()
+
+    def end(cause: errors.AspenError) -> None:
+        causes.append(cause)
+        ended.set()
+
+    core.sessions.add(session := OpenSession(check, end))
+    try:
+        await ended.wait()
+    finally:
+        core.sessions.remove(session)
+    raise causes[0]
