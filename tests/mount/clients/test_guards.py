@@ -937,6 +937,14 @@ class Fuzzer:
         parent = self.random.choice([-1, self._inode(self._directories)[0]])
         return [(parent, self.random.choice(self.NAMES), self._inode(self._inodes)[0])]
 
+    def batch(self) -> list[tuple[Any, ...]]:
+        """Returns four calls, or fewer if they use up all that a client may have under way."""
+        calls, weight = [], 0
+        while len(calls) < 4 and weight < protocol.CALL_BYTES_MAX:
+            calls.append(call := self.call())
+            weight += protocol.weight(call[0], call[1:], len(msgpack.packb(call)) + 100)  # with its path
+        return calls
+
     def call(self) -> tuple[Any, ...]:
         pick, bits = self.random.choice, self.random.getrandbits
         inode, directory, other = map(self._inode, (self._inodes, self._directories, self._directories))
@@ -987,8 +995,7 @@ def test_random_calls_harm_nothing(world: World, seed: int) -> None:
     clients = [(world.connect(), Fuzzer(2 * seed + index, tops)) for index in range(2)]
     for _ in range(sized(100, long=300)):
         started = [
-            (client, fuzzer, client.start_all([fuzzer.call() for _ in range(4)], fuzzer.path()))
-            for client, fuzzer in clients
+            (client, fuzzer, client.start_all(fuzzer.batch(), fuzzer.path())) for client, fuzzer in clients
         ]
         for client, fuzzer, numbers in started:
             for outcome in map(client.outcome, numbers):
