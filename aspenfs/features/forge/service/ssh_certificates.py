@@ -12,12 +12,11 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from aspenfs import errors
-from aspenfs.access.core import fields
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.secrets.api import PublicKey, SshEngine, public_text, wire_form
+from aspenfs.features.secrets import api as secrets
 
 SUFFIX: Final = "-cert-v01@openssh.com"  # of the type of a certificate
 _ID: Final = re.compile(r"[\w:.@-]{1,200}", re.ASCII)  # needs no escapes in authorized_keys
@@ -33,24 +32,9 @@ class CertifiedEntity(NamedTuple):
     authority: str  # the public key, as "TYPE BASE64"
 
 
-async def trusted_engine(service: ForgeService, path: str) -> SshEngine:
-    """Returns the SSH engine at `path`.
-
-    Raises Sealed, and InvalidArgument if there is none, or if one of its roles signs for any principal.
-    """
-    await service.secrets.seal.prepare()
-    mounts = service.secrets.opened().mounts
-    mount = (await mounts.table()).get(path)
-    if mount is None or not isinstance(engine := mounts.engine(mount), SshEngine):
-        raise errors.InvalidArgument(f"{path}/ is no secrets engine of the type ssh")
-    for name in engine.role_names():
-        role = await engine.role(name)
-        if role.allow_user_certificates and "*" in fields.texts({"": role.allowed_users}, ""):
-            raise errors.InvalidArgument(
-                f"{path}/roles/{name} has allowed_users=*, so its users could become anybody: "
-                "give git an engine of its own"
-            )
-    return engine
+async def trusted_engine(service: ForgeService, path: str) -> secrets.SshAuthority:
+    """Returns the authority of the SSH engine at `path`. Raises the errors of `secrets.ssh_authority`."""
+    return await secrets.ssh_authority(service.secrets, path)
 
 
 async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> CertifiedEntity:
@@ -75,9 +59,7 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     named = {one: name for one, name in named.items() if name and index.named(ENTITY, name) == one}
     if len(named) != 1:
         raise errors.NotPermitted("exactly one principal of a certificate must be the id of an entity")
-    key = certificate.public_key()
-    assert isinstance(key, PublicKey)
-    proof = f"{fingerprint_of(wire_form(key))} serial {certificate.serial:x}"
+    proof = f"{fingerprint_of(secrets.certified_key(certificate))} serial {certificate.serial:x}"
     return CertifiedEntity(*named.popitem(), proof, authority)
 
 
@@ -86,7 +68,7 @@ def _signed_by(authority: str, kind: str, wire: bytes) -> serialization.SSHCerti
         found = serialization.load_ssh_public_identity(kind.encode() + b" " + base64.b64encode(wire))
         if (
             isinstance(found, serialization.SSHCertificate)
-            and public_text(found.signature_key()).strip() == authority
+            and secrets.public_text(found.signature_key()).strip() == authority
         ):
             found.verify_cert_signature()
             return found
