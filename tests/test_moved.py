@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import re
 import subprocess
 import sys
 import zipfile
@@ -110,3 +111,14 @@ def test_a_released_daemon_can_start_its_child_by_the_old_name(module):
     command = [sys.executable, "-m", f"aspenfs.{module}", "1"]
     done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
     assert "Socket operation on non-socket" in done.stderr  # its main has run, and wants a socket as input
+
+
+def test_the_package_imports_no_old_module():
+    """The import linter would not see such an import."""
+    imported = {
+        module
+        for file in Path(moved.__file__).parent.rglob("*.py")
+        for module in re.findall(r"^ *(?:from|import) (aspenfs\.[\w.]+)", file.read_text(), re.MULTILINE)
+    }
+    assert imported
+    assert not [module for module in imported if not moved._exists(module)]

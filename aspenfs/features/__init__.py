@@ -39,6 +39,12 @@ def records() -> Sequence[Feature]:
         if missing := [name for name in record.requires if name not in found]:
             raise ValueError(f"{record.name} requires {missing[0]}, which must come before it in MODULES")
         found[record.name] = record
+        if (
+            record.events
+            and "events" in found
+            and not any("events" in one.requires for one in found.values())
+        ):
+            found["events"] = found.pop("events")  # the stream is made with the decoders of all features
     return tuple(found.values())
 
 

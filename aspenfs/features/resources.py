@@ -1,7 +1,7 @@
 """What the daemon gives to each feature."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -55,18 +55,28 @@ class Resources:
     clients: ClientPort | None = None
     filesystem: FileSystem | None = None  # the whole mount, for a feature that serves its trees to clients
     succession: Succession | None = None  # None: the mount has no keeper
-    options: Mapping[str, Any] = field(default_factory=dict)  # the values of `Feature.options`, by name
+    # These four are for features written for 0.3.0; use `options`.
+    unseal: str | None = None
+    etcd: str | None = None
+    etcd_tls: Sequence[str] = ()
+    hooks_file: str = ""
     cluster: str = ""  # its name, a slash, and its id in hex
     release: str = ""  # that this node runs
     # Leader and members, as this node sees them.
     view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {})
     users: MountView | None = None  # None: other users get no socket
+    options: Mapping[str, Any] = field(default_factory=dict)  # the values of `Feature.options`, by name
 
-    # For features written for 0.3.0; use `options`.
-    unseal = property(lambda self: self.options.get("unseal"))
-    etcd = property(lambda self: self.options.get("etcd"))
-    etcd_tls = property(lambda self: tuple(filter(None, map(self.options.get, ("etcd_cert", "etcd_key")))))
-    hooks_file = property(lambda self: self.options.get("hooks", ""))
+    def with_released_options(self) -> "Resources":
+        """Returns a copy in which the four fields of release 0.3.0 have the values of `options`."""
+        options = self.options
+        return replace(
+            self,
+            unseal=options.get("unseal"),
+            etcd=options.get("etcd"),
+            etcd_tls=tuple(filter(None, map(options.get, ("etcd_cert", "etcd_key")))),
+            hooks_file=options.get("hooks", ""),
+        )
 
     def part(self, kind: type[T]) -> T:
         """Returns the tree or service of a required feature, by its class. Raises LookupError."""

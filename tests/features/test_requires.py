@@ -1,5 +1,8 @@
 """`Feature.requires` decides the order of features, and which of them may import which."""
 
+import sys
+from types import SimpleNamespace
+
 import grimp
 import pytest
 
@@ -41,3 +44,11 @@ def test_a_feature_is_required_by_its_released_name_too():
     assert set(Feature(name="a", requires=("status", "exports")).requires) < {
         one.name for one in features.records()
     }
+
+
+def test_the_stream_is_made_after_a_feature_with_events_that_stands_where_0_3_0_wanted_it(monkeypatch):
+    monkeypatch.setitem(sys.modules, "notes", SimpleNamespace(FEATURE=Feature(name="notes", events=print)))
+    modules = list(features.MODULES)
+    modules.insert(modules.index("aspenfs.features.cluster_status.feature"), "notes")
+    monkeypatch.setattr(features, "MODULES", modules)
+    assert "notes events cluster_status" in " ".join(one.name for one in features.records.__wrapped__())

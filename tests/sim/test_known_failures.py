@@ -2,7 +2,7 @@
 
 Here are those that a cluster in virtual time can show. Those about one part are beside that part: the core in
 tests/cluster/raft/, watches and compaction in tests/state_machine/, log, state and state transfers on disk in
-tests/runtime/.
+tests/cluster/.
 """
 
 import functools
