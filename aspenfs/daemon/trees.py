@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from aspenfs import errors, features
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.service.rpc import audited
 from aspenfs.control.command import Command
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.features import Feature, records
@@ -82,9 +84,14 @@ class Trees:
 
     # --- what the features contribute ---
 
-    def control(self) -> Sequence[Mapping[str, Command]]:
-        """Returns the control socket methods of all features."""
-        return [record.control(*rest) for record, *rest in self._parts if record.control is not None]
+    def control(self, *own: Mapping[str, Command]) -> Sequence[Mapping[str, Command]]:
+        """Returns the daemon's `own` control methods and those of all features, with their audit records."""
+        found = [
+            *own,
+            *(record.control(*rest) for record, *rest in self._parts if record.control is not None),
+        ]
+        core = next((part for *_, part in self._parts if isinstance(part, AccessCore)), None)
+        return found if core is None else [audited(core, commands) for commands in found]
 
     def routes(self) -> "Sequence[BaseRoute]":
         """Returns the HTTP routes of all features."""

@@ -1,12 +1,15 @@
-"""`aspen audit`: shows the accesses to secrets on this host, and verifies the audit trail.
+"""`aspen audit`: shows, searches and verifies the audit trails.
 
 `tail` and `verify` read the files directly and need no daemon. The daemon is needed only to hash a path and
 to report where the trail should end.
 """
 
+import heapq
+import json
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,28 +17,35 @@ import click
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask
+from aspenfs.access.core.audit.acts import SECRETS, TRAILS
 from aspenfs.access.core.audit.chain import ChainFinding, ChainLink, ChainVerifier
-from aspenfs.access.service.audit.trail import DIRECTORY, files
+from aspenfs.access.service.audit.trail import DIRECTORY, directory_of, files
+from aspenfs.console.amounts import RETENTION
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
     Failure,
+    escape_bytes,
     failures,
     flush,
     print_bytes,
     print_json,
 )
+from aspenfs.console.table import print_table
 
 _LOOK_S: Final = 0.25  # between two looks for new records
+_CELL_CHARS_MAX: Final = 200
 _FINDINGS_MAX: Final = 100
 _IN_CLEAR: Final = ("sys/init", "sys/unseal", "sys/rekey/undo")  # recorded without the key for hashes
+_UNMOUNTED: Final = ("account", "cluster", "events", "exports", "forge", "kv", "topics")  # paths of policies
 _KINDS: Final = ("data", "metadata", "subkeys", "delete", "undelete", "destroy")  # of paths of one secret
 
 
 @click.group(
     epilog=f"""\b
 Try:
+  aspen audit search ann --since 7d         what ann has done, on all members
   aspen audit tail -f                       each access as it happens
   aspen audit tail --path secret/app/db     who has read or written this secret
   aspen audit tail -n 1000 | jq -r 'select(.result != "ok") | [.time, .uid, .command, .result] | @tsv'
@@ -44,15 +54,16 @@ Try:
 {EXIT_CODES_HELP}"""
 )
 def audit() -> None:
-    """Who has read and written secrets on this host: one line of JSON for each access."""
+    """Who has used secrets and repositories, and who has administered the cluster."""
 
 
-def _files(directory: Path) -> Sequence[Path]:
+def _files(top: Path) -> Mapping[str, Sequence[Path]]:
+    """Returns the files of each trail."""
     with failures():
-        next(directory.iterdir(), None)  # says what is wrong with it, unlike `glob`
-        found = files(directory)
-    if not found:
-        raise Failure(f"there is no audit trail in {directory}")
+        next(top.iterdir(), None)  # says what is wrong with it, unlike `glob`
+        found = {trail: files(directory_of(top, trail)) for trail in TRAILS}
+    if not any(found.values()):
+        raise Failure(f"there is no audit trail in {top}")
     return found
 
 
@@ -64,7 +75,12 @@ def _api_paths(settings: GlobalOptions, path: str) -> Sequence[str]:
     several.
     """
     path = path.strip("/")
-    mount = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"] if path[:4] != "sys/" else {}
+    try:
+        mount = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"] if path[:4] != "sys/" else {}
+    except Failure:
+        if path.partition("/")[0] not in _UNMOUNTED:
+            raise
+        return [path]
     top, below = mount.get("path", ""), path[len(mount.get("path", "")) :]
     if mount.get("type") != "kv" or mount["options"]["version"] == "1" or not below:
         return [path]
@@ -77,6 +93,17 @@ def _hash(settings: GlobalOptions, path: str) -> str:
     if path in _IN_CLEAR:
         return path
     return str(ask(settings, "update", "sys/audit-hash/file", {"input": path})["data"]["hash"])
+
+
+def _shown_as(settings: GlobalOptions, path: str) -> Sequence[str]:
+    """Returns all that records may show for a path."""
+    path = path.strip("/").removesuffix(".git") if path.startswith("forge/") else path.strip("/")
+    try:
+        return [path, *(_hash(settings, one) for one in _api_paths(settings, path))]
+    except Failure:
+        if path.partition("/")[0] not in ("forge", "cluster"):  # those are found on a sealed node too
+            raise
+        return [path]
 
 
 @audit.command("hash")
@@ -95,31 +122,37 @@ def hash_(settings: GlobalOptions, path: str) -> None:
     "-n", "count", default=10, show_default=True, type=click.IntRange(min=0), help="How many records."
 )
 @click.option("-f", "--follow", is_flag=True, help="Go on with those that come, until interrupted.")
-@click.option("--path", metavar="PATH", help="Only those of this secret, such as secret/app/db.")
+@click.option("--path", metavar="PATH", help="Only those of this path, such as secret/app/db or forge/app.")
+@click.option("--trail", type=click.Choice(TRAILS), help="Only those of this trail.")
 @click.pass_obj
-def tail(settings: GlobalOptions, count: int, follow: bool, path: str | None) -> None:
-    """Print the newest records, the newest last."""
-    directory = settings.directory.path / DIRECTORY
-    found = _files(directory)
-    wanted = [_hash(settings, one).encode() for one in _api_paths(settings, path)] if path else [b""]
+def tail(settings: GlobalOptions, count: int, follow: bool, path: str | None, trail: str | None) -> None:
+    """Print this host's newest records as lines of JSON, the newest last."""
+    top = settings.directory.path / DIRECTORY
+    trails = {directory_of(top, name): found for name, found in _files(top).items() if trail in (None, name)}
+    wanted = [f'"path":{json.dumps(one)}'.encode() for one in _shown_as(settings, path)] if path else [b""]
 
     def is_wanted(line: bytes) -> bool:
         return any(each in line for each in wanted)
 
     with failures():
-        kept: list[bytes] = []
-        end = 0  # of what was read of the last file
-        for file in reversed(found):
-            lines = _whole_lines(file, 0)
-            if file == found[-1]:
-                end = sum(map(len, lines))
-            kept[:0] = deque(filter(is_wanted, lines), maxlen=count - len(kept))
-            if len(kept) == count:
-                break
-        print_bytes(kept)
+        newest, ends = [], {}
+        for directory, found in trails.items():
+            kept: list[bytes] = []
+            ends[directory] = directory, 0  # which sorts before its files
+            for file in reversed(found):
+                lines = _whole_lines(file, 0)
+                if file == found[-1]:
+                    ends[directory] = file, sum(map(len, lines))
+                kept[:0] = deque(filter(is_wanted, lines), maxlen=count - len(kept))
+                if len(kept) == count:
+                    break
+            newest.append(kept)
+        print_bytes(deque(heapq.merge(*newest, key=lambda line: line.partition(b'"time":')[2]), maxlen=count))
         flush()
-        if follow:
-            _follow(directory, found[-1], end, is_wanted)
+        while follow:
+            former, ends = ends, {one: _follow(one, *ends[one], is_wanted) for one in ends}
+            if ends == former:
+                time.sleep(_LOOK_S)
 
 
 def _whole_lines(file: Path, offset: int) -> list[bytes]:
@@ -129,18 +162,94 @@ def _whole_lines(file: Path, offset: int) -> list[bytes]:
         return [line for line in opened.read().splitlines(keepends=True) if line.endswith(b"\n")]
 
 
-def _follow(directory: Path, file: Path, end: int, is_wanted: Callable[[bytes], bool]) -> None:
-    while True:
-        newer = [other for other in files(directory) if other > file]  # before the last look at this one
-        lines = _whole_lines(file, end)
-        if lines:
-            end += sum(map(len, lines))
-            print_bytes(filter(is_wanted, lines))
-            flush()
-        elif newer:
-            file, end = newer[0], 0
+def _follow(directory: Path, file: Path, end: int, is_wanted: Callable[[bytes], bool]) -> tuple[Path, int]:
+    """Prints the records of `file` after `end`, and returns where to go on."""
+    newer = [other for other in files(directory) if other > file]  # before the last look at this one
+    lines = _whole_lines(file, end) if file.is_file() else []
+    print_bytes(filter(is_wanted, lines))
+    flush()
+    return (newer[0], 0) if newer else (file, end + sum(map(len, lines)))
+
+
+# --- search ---
+
+
+def _moment(ctx: click.Context, param: click.Parameter, text: str | None) -> str:
+    """Converts an age or a date to a time as records have it."""
+    if text is None:
+        return ""
+    try:
+        if "-" in text:
+            moment = datetime.fromisoformat(text).astimezone(UTC)
         else:
-            time.sleep(_LOOK_S)
+            moment = datetime.now(UTC) - timedelta(milliseconds=RETENTION.convert(text, param, ctx))
+    except (ValueError, OverflowError):
+        raise click.BadParameter(
+            "give an age like 7d, or a time like 2026-03-01 or 2026-03-01T14:00Z"
+        ) from None
+    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+@audit.command(
+    "search",
+    epilog="""\b
+Examples:
+  aspen audit search ann
+  aspen audit search approle:ci --since 2026-03-01 --until 2026-04-01 -n 0 --json
+
+\b
+With --json: one record a line, with "member" and "trail".
+If a member does not answer, the others' records are printed, and the exit code is 1.
+""",
+)
+@click.argument("name", default="")
+@click.option(
+    "-n", "count", default=100, show_default=True, type=click.IntRange(0, 10**9), help="How many; 0 is all."
+)
+@click.option("--since", metavar="TIME", callback=_moment, help="From this age or date on: 7d, 2026-03-01.")
+@click.option("--until", metavar="TIME", callback=_moment, help="Before this age or date.")
+@json_option
+@click.pass_obj
+def search(settings: GlobalOptions, name: str, count: int, since: str, until: str, as_json: bool) -> None:
+    """Print what NAME has done on all members, the newest last.
+
+    NAME is an entity's name or id, a local user, a client mount or a token's accessor. Without it,
+    everybody's records are printed.
+    """
+    settings.is_for_users = True
+    with failures(), settings.client() as client:
+        answer = client.call("audit.search", name=name, count=count and count + 1, since=since, until=until)
+    found = [json.loads(text) for page in answer.items for text in page or ()]
+    records = sorted(found, key=lambda record: (record["time"], record["record"]))[-count:]
+    if as_json:
+        for record in records:
+            print_json(record)
+    else:
+        head = "TIME", "MEMBER", "WHO", "ACT", "PATH", "RESULT", "DETAILS"
+        print_table(head, list(map(_row, records)), empty="no records")
+    flush()
+    if len(found) > len(records):
+        click.echo("aspen: there are older records too; -n 0 prints all", err=True)
+    if missing := answer.result["missing"]:
+        causes = "; ".join(f"{member}: {cause}" for member, cause in sorted(missing.items()))
+        raise Failure(
+            f"the records of some members are missing ({causes})", advice="run `aspen audit tail` there"
+        )
+
+
+def _row(record: Mapping[str, Any]) -> Sequence[str]:
+    names = (record.get(field) for field in ("entity", "holder", "client", "token"))
+    who = next(filter(None, names), "anonymous" if record["uid"] is None else f"uid {record['uid']}")
+    cells = (
+        record["time"][:19] + "Z",
+        record["member"],
+        who + (f" from {record['remote']}" if record["remote"] else ""),
+        record.get("act", record["operation"]),
+        record["path"],
+        record["result"],
+        json.dumps(record["details"]) if "details" in record else record.get("reason", ""),
+    )
+    return [escape_bytes(cell.encode(errors="replace"), limit=_CELL_CHARS_MAX) for cell in cells]
 
 
 # --- verify ---
@@ -163,49 +272,52 @@ With --json: {"whole", "records", "compared", "findings": [{"file", "line", "tex
 def verify(settings: GlobalOptions, file: Sequence[Path], as_json: bool) -> None:
     """Find records that were changed, or are missing.
 
-    Without FILE: the whole trail of this host, also against what the daemon and the cluster's log know of it,
-    so that a missing end is found too. With FILE: copies of its files, anywhere, the oldest first.
+    Without FILE: all trails of this host, also against what the daemon and the cluster's log know of them,
+    so that a missing end is found too. With FILE: copies of one trail's files, anywhere, the oldest first.
     """
     heads = None if file else _heads(settings)
-    first, links = heads if heads is not None else (0, ())
-    paths = file or _files(settings.directory.path / DIRECTORY)
-    verifier, findings = ChainVerifier(links), list[dict[str, Any]]()
+    top = Path() if file else settings.directory.path / DIRECTORY
+    records, findings = 0, list[dict[str, Any]]()
 
     def find(file: Path, found: Iterable[ChainFinding]) -> None:
         findings.extend({"file": str(file), "line": line, "text": text} for line, text in found)
 
     with failures():
-        if heads is not None and int(paths[0].stem) > first:
-            find(paths[0], [ChainFinding(0, f"the files before it are missing, from record {first} on")])
-        for path in paths:
-            with path.open("rb") as opened:
-                find(path, verifier.read(opened))
-        find(paths[-1], verifier.end())
+        for trail, paths in ({SECRETS: file} if file else _files(top)).items():
+            head = (heads or {}).get(trail, {})
+            verifier = ChainVerifier(ChainLink(*link) for link in head.get("links", ()))
+            if head and paths and int(paths[0].stem) > (first := head["first"]):
+                find(paths[0], [ChainFinding(0, f"the files before it are missing, from record {first} on")])
+            for path in paths:
+                with path.open("rb") as opened:
+                    find(path, verifier.read(opened))
+            find(paths[-1] if paths else directory_of(top, trail), verifier.end())
+            records += verifier.records
     if as_json:
         print_json(
             {
                 "whole": not findings,
-                "records": verifier.records,
+                "records": records,
                 "compared": heads is not None,
                 "findings": findings,
             }
         )
     else:
-        _print(findings, verifier.records, is_compared=heads is not None or bool(file))
+        _print(findings, records, is_compared=heads is not None or bool(file))
     if findings:
         raise SystemExit(EXIT_REFUSED)
 
 
-def _heads(settings: GlobalOptions) -> tuple[int, Sequence[ChainLink]] | None:
-    """Returns the number of the oldest record and the links that the trail must contain; None if the daemon
-    is unreachable.
+def _heads(settings: GlobalOptions) -> Mapping[str, Mapping[str, Any]] | None:
+    """Returns for each trail the number of its `first` record and the `links` that it must contain; None if
+    the daemon is unreachable.
     """
     try:
         with settings.client() as client:
             answer = client.call("audit.heads").result
     except errors.AspenError:
         return None
-    return answer["first"], [ChainLink(*link) for link in answer["links"]]
+    return {SECRETS: answer, **answer.get("trails", {})}
 
 
 def _print(findings: Sequence[dict[str, Any]], records: int, *, is_compared: bool) -> None:

@@ -52,6 +52,15 @@ class Listed(NamedTuple):
     rule: str
 
 
+class Act(NamedTuple):
+    """What a subject has done, for its record in `trail` (`audit/acts.py`). `error` names its failure."""
+
+    trail: str
+    name: str
+    params: JSON = NO_DATA
+    error: str = ""
+
+
 class Decision(NamedTuple):
     """The result of `decide`. `by_policy` and `listed` are the rules that have led to it."""
 
@@ -61,6 +70,7 @@ class Decision(NamedTuple):
     path: str
     by_policy: bool = False
     listed: Listed | None = None
+    act: Act | None = None
 
     @property
     def rule(self) -> str:

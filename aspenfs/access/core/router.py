@@ -7,13 +7,15 @@ in `system/`, `logins/` and `tokens/`. The keys are managed in `seal/`.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import routes
+from aspenfs.access.core.audit.acts import ActRecorder
+from aspenfs.access.core.audit.details import rights_in
 from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject, decide
 from aspenfs.access.core.engine_types import EngineType
@@ -103,6 +105,7 @@ class AccessCore:
         self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
         self._opened: tuple[bytes, UnsealedCore] | None = None
         self._hashed: Callable[[str], str] | None = None
+        self.acts = ActRecorder(clock)
         self.local = LocalSubjects(store, clock, host, owner, accounts, self._record)
         self.sessions: set[OpenSession] = set()
         self.denials = Denials(store, self.opened)
@@ -185,6 +188,8 @@ class AccessCore:
         else:
             shown = path
         with self._entry(caller, operation, shown) as entry:
+            if details := rights_in(path, data):
+                entry.add(details=details)
             if path in _SEALED:
                 response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
             else:
@@ -198,20 +203,33 @@ class AccessCore:
         operation: SecretsOperation,
         shown: str,
         known: CallerIdentity | None = None,
+        audit: Audit | None = None,
     ) -> AuditScope:
         _, uid, gid, pid, remote, client, _ = who
         access = AuditRecord(operation, shown, uid=uid, gid=gid, pid=pid, remote=remote, client=client)
-        entry = AuditScope(self.audit, lambda: self.store.revision, access)
+        entry = AuditScope(audit or self.audit, lambda: self.store.revision, access)
         if known is not None:
             entry.identified(known)
         return entry
 
+    async def _admission(
+        self, caller: CallerCredentials, operation: SecretsOperation, path: str
+    ) -> AuditScope:
+        """Returns the record of a request to another tree. The forge records the outcome itself."""
+        if path.partition("/")[0] == "forge":
+            return self._entry(caller, operation, path, audit=self.acts)
+        return self._entry(caller, operation, (await self.opened().path_hashes.load())(path))
+
     def _record(self, decision: Decision) -> None:
-        """Writes a decision to the audit trail."""
+        """Writes a decision to its audit trail. Only a token's allowed request fails if that is full."""
         known = decision.subject.identity
         who = CallerCredentials(None, known.uid, known.gid, known.pid, known.remote)
-        if self._hashed is not None:
-            with self._entry(who, decision.action, self._hashed(decision.path), known) as entry:
+        if decision.act or decision.subject.is_local or self._hashed is None:
+            self.acts.record(decision, self.store.revision)
+            return
+        with nullcontext() if decision.is_allowed else suppress(errors.NoSpace, errors.Unavailable):
+            entry = self._entry(who, decision.action, self._hashed(decision.path), known)
+            with entry:
                 if not decision.is_allowed:
                     entry.add(result=errors.AccessDenied.__name__)
 
@@ -276,6 +294,12 @@ class AccessCore:
         check_enabled(known.person)
         return known
 
+    def stranger(self, remote: str) -> Subject:
+        """Returns the subject of a network client without credentials."""
+        return UNRESTRICTED._replace(
+            identity=replace(UNRESTRICTED.identity, remote=remote), record=self._record
+        )
+
     async def subject_of(self, identity: CallerIdentity) -> Subject:
         """Returns the subject of any identity, also a disabled one. Raises Sealed."""
         return Subject(identity, await (await self._prepared()).policies.acl(identity), record=self._record)
@@ -325,7 +349,7 @@ class AccessCore:
         the attempt as a read of `path`.
         """
         opened = await self._prepared()
-        with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
+        with await self._admission(caller, SecretsOperation.READ, path) as entry:
             identity = await self._identify(opened, caller, entry)
             return await self._authorizer(opened, identity)
 
@@ -338,10 +362,12 @@ class AccessCore:
         accessor. Raises Sealed, and AccessDenied if `find` returns NOBODY or a disabled entity.
         """
         opened = await self._prepared()
-        with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
+        with await self._admission(caller, SecretsOperation.READ, path) as entry:
             person = await find(opened.people)
-            known = CallerIdentity(name=proof, entity=person.name, remote=caller.remote, person=person)
-            entry.identified(replace(known, token=proof))
+            known = CallerIdentity(
+                name=proof, entity=person.name, token=proof, remote=caller.remote, person=person
+            )
+            entry.identified(known)
             if person is NOBODY:
                 raise errors.AccessDenied("permission denied: nobody has this key or name")
             check_enabled(person)
@@ -367,7 +393,7 @@ class AccessCore:
         if barrier:
             await self.store.barrier()
         opened = await self._prepared()
-        entry = self._entry(caller, operation, (await opened.path_hashes.load())(path))
+        entry = await self._admission(caller, operation, path)
         with nullcontext() if is_repeated else entry:
             try:
                 identity = await self._identify(opened, caller, entry, is_use=not is_repeated)

@@ -1,9 +1,11 @@
-"""Reports the seal state of this node as metrics and warnings."""
+"""Reports the seal state of this node as metrics and warnings, and audit records that were left out."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from aspenfs import errors
 from aspenfs.access.core.seal.state import Seal
+from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.host.problem import ClusterProblem
 
 
@@ -23,14 +25,15 @@ def figures(seal: Seal) -> dict[str, int]:
 
 
 class SecretsMonitor:
-    def __init__(self, seal: Seal) -> None:
-        self._seal = seal
+    def __init__(self, seal: Seal, trails: Sequence[AuditTrail] = ()) -> None:
+        self._seal, self._trails = seal, trails
 
     def warnings(self) -> list[ClusterProblem]:
+        losses = [loss for trail in self._trails for loss in trail.losses()]
         if not figures(self._seal).get("sealed"):
-            return []
+            return losses
         advice = "run `aspen secrets unseal`; with -o unseal=FILE a node opens them when it is mounted"
-        return [ClusterProblem("the secrets are sealed on this node", advice)]
+        return [ClusterProblem("the secrets are sealed on this node", advice), *losses]
 
     def series(self) -> dict[str, float]:
         return {}

@@ -1,14 +1,16 @@
-"""The control socket's methods for secrets: any request of Vault's API, and the extent of the audit trail."""
+"""The control socket's methods for secrets: any request of Vault's API, and the audit trails."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import administering, by_process, is_administration
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service.audit.trail import AuditTrail
-from aspenfs.control.command import Call, Command
+from aspenfs.control.command import Call, Command, Handler
 
 
 def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
@@ -37,13 +39,29 @@ def secrets_commands(core: AccessCore) -> Mapping[str, Command]:
     return {"secrets.request": Command(request)}
 
 
-def audit_commands(trail: AuditTrail) -> Mapping[str, Command]:
+def audit_commands(trail: AuditTrail, **others: AuditTrail) -> Mapping[str, Command]:
     async def heads(call: Call) -> Mapping[str, Any]:
         """Returns `first`, the oldest retained record's number, and `links`: [number, hash] of the newest and
-        the last published record.
+        the last published record. `trails` has the same for the other trails, by name.
         """
+        return {**extent(trail), "trails": {name: extent(other) for name, other in others.items()}}
+
+    def extent(trail: AuditTrail) -> Mapping[str, Any]:
         known = trail.known()
         links = [trail.head.link, *([known.link] if known is not None else [])]
         return {"first": trail.head.first, "links": [[*link] for link in links]}
 
     return {"audit.heads": Command(heads)}
+
+
+def audited(core: AccessCore, commands: Mapping[str, Command]) -> Mapping[str, Command]:
+    """Returns the control socket's methods, of which those that administer record each call."""
+
+    async def run(method: str, handler: Handler, call: Call) -> Any:
+        with administering(by_process(core.local.subject(call.uid, call.gid), call.pid), method, call.params):
+            return await handler(call)
+
+    return {
+        method: one._replace(handler=partial(run, method, one.handler)) if is_administration(method) else one
+        for method, one in commands.items()
+    }

@@ -39,8 +39,8 @@ class ChainLink(NamedTuple):
         chain = sha256(self.chain + body).digest()
         return b'%b,"chain":"%b"}\n' % (body, chain.hex().encode()), ChainLink(record, chain)
 
-    def begin_file(self, time: str) -> "tuple[bytes, ChainLink]":
-        return self.add(f'"time":"{time}","file":"begins","after":"{self.chain.hex()}"')
+    def begin_file(self, time: str, more: str = "") -> "tuple[bytes, ChainLink]":
+        return self.add(f'"time":"{time}","file":"begins","after":"{self.chain.hex()}"{more}')
 
 
 def read_link(line: bytes) -> ChainLink | None:

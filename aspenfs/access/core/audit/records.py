@@ -4,17 +4,22 @@
      "operation":"read","path":"hmac-sha256:…","version":3,"result":"ok","revision":412,"chain":"…"}
 
 Paths are recorded as HMACs, so the trail does not reveal which secrets exist. A caller who may request the
-HMAC of a path can find its records. This module defines what a record holds and when it is written. The hash
-chain is in `chain.py`, the files are in `access/service/audit/trail.py`.
+HMAC of a path can find its records, and an unsealed node can decrypt a copy of the path. This module defines
+what a record holds and when it is written. The hash chain is in `chain.py`, the files are in
+`access/service/audit/trail.py`.
 """
 
+import base64
 import hmac
+import re
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgpack
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors
 from aspenfs.access.core.audit.chain import ChainLink
@@ -30,6 +35,10 @@ HEADS: Final = b"s/a/"
 OK: Final = "ok"
 _HASHES_KEPT: Final = 1024
 _CONTENT: Final = b"\xff content"  # not UTF-8, so sys/audit-hash cannot be asked for its HMAC
+_PATHS: Final = b"\xff paths"
+_PATH_BYTES_MAX: Final = 512  # of an encrypted path; the rest is cut off
+_PATH_BLOCK_BYTES: Final = 64  # its length is padded to a multiple
+_TOKEN: Final = re.compile(r"(auth/token/(?:lookup|renew|revoke|revoke-orphan)/|hv[sb]\.).+", re.DOTALL)
 
 
 class AuditRecord(NamedTuple):
@@ -54,6 +63,18 @@ class AuditRecord(NamedTuple):
     reason: str = ""  # why a login was refused
     entity: str = ""  # the name of the caller's entity
     entity_id: str = ""
+    holder: str = ""  # the name on a token that has no entity
+    act: str = ""  # see `acts.py`
+    details: str = ""  # a JSON object; see `details.py`
+
+    def by(self, caller: CallerIdentity) -> "AuditRecord":
+        """Returns this record with the caller's token and entity."""
+        if caller.person.id:
+            return self._replace(token=caller.token, entity=caller.person.name, entity_id=caller.person.id)
+        if caller.uid is not None:
+            return self
+        is_inherited = caller.entity == "root" and "root" not in caller.policies  # root made it for somebody
+        return self._replace(token=caller.token, holder="" if is_inherited else caller.entity)
 
 
 class Audit(Protocol):
@@ -100,10 +121,7 @@ class AuditScope:
 
     def identified(self, caller: CallerIdentity) -> None:
         """Adds the caller's token and entity to the record."""
-        if caller.person.id:
-            self.add(token=caller.token, entity=caller.person.name, entity_id=caller.person.id)
-        elif caller.token:
-            self.add(token=caller.token)
+        self.access = self.access.by(caller)
 
     def answered(self, response: SecretsResponse) -> None:
         """Adds the response's outcome to the record: its error status, or else the secret's version."""
@@ -127,13 +145,19 @@ def unrecorded(operation: str, path: str) -> AuditScope:
 # --- paths ---
 
 
+class HashedPath(str):
+    """The HMAC of a path. `encrypted` returns the text that `PathHashes.decrypt` turns into the path."""
+
+    encrypted: Callable[[], str]
+
+
 class PathHashes:
     """Hashes paths for the audit trail with a cluster-wide HMAC key, which is stored like any secret."""
 
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
         self._storage, self._entropy = storage, entropy
         self._made: Callable[[str], str] | None = None
-        self._content_key = b""
+        self._content_key = self._paths_key = b""
 
     async def load(self) -> Callable[[str], str]:
         """Returns the function that hashes a path. Creates the HMAC key if the cluster has none yet."""
@@ -145,13 +169,36 @@ class PathHashes:
                     continue  # another node has made it
             key = entry.value
             self._content_key = hmac.digest(key, _CONTENT, "sha256")
-            self._made = lru_cache(_HASHES_KEPT)(lambda path: hash_path(key, path))
+            self._paths_key = hmac.digest(key, _PATHS, "sha256")
+            self._made = lru_cache(_HASHES_KEPT)(partial(_hashed, key, self._paths_key))
         return self._made
+
+    def decrypt(self, hashed: str, encrypted: str) -> str:
+        """Returns the path of a hash, or "" if `encrypted` does not belong to it. Call `load` first."""
+        try:
+            padded = AESGCM(self._paths_key).decrypt(hashed.encode(), base64.b64decode(encrypted), None)
+        except (InvalidTag, ValueError):
+            return ""
+        return padded.rstrip(b"\0").decode(errors="replace")
 
     async def digest(self, path: str, content: bytes) -> bytes:
         """Returns a digest of a file's content, with which nobody can test a guess without the key."""
         await self.load()
         return hmac.digest(self._content_key, path.encode(errors="surrogatepass") + b"\0" + content, "sha256")
+
+
+def _hashed(key: bytes, paths_key: bytes, path: str) -> HashedPath:
+    text = hash_path(key, path)
+
+    def encrypted() -> str:
+        clear = _TOKEN.sub(r"\1...", path.strip("/")).encode(errors="replace")[:_PATH_BYTES_MAX]
+        padded = clear + bytes(-len(clear) % _PATH_BLOCK_BYTES)
+        # The HMAC is the nonce, so a nonce recurs only with the same plaintext.
+        return base64.b64encode(AESGCM(paths_key).encrypt(text.encode(), padded, None)).decode()
+
+    hashed = HashedPath(text)
+    hashed.encrypted = encrypted
+    return hashed
 
 
 def hash_path(key: bytes, path: str) -> str:
@@ -171,14 +218,15 @@ class TrailHead(NamedTuple):
 class TrailHeads:
     """Stores the head of this node's audit trail in the replicated state.
 
-    An attacker who truncates or rewrites the host's audit files cannot change this copy.
+    An attacker who truncates or rewrites the host's audit files cannot change this copy. `name` is empty for
+    the trail of secrets. Nothing is stored unless `is_kept` returns true.
     """
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, store: Store, name: str = "", is_kept: Callable[[], bool] = lambda: True) -> None:
+        self._store, self._name, self.is_kept = store, name, is_kept
 
     def _key(self) -> bytes:
-        return HEADS + self._store.node_id.to_bytes(8, "big")
+        return HEADS + self._store.node_id.to_bytes(8, "big") + self._name.encode()
 
     def read(self) -> TrailHead | None:
         row = self._store.get(self._key())

@@ -53,7 +53,7 @@ async def handle_device(
 async def hash_input(opened: UnsealedCore, name: str, data: JSON) -> SecretsResponse:
     if name != DEVICE and name not in await opened.audit_devices.table():
         raise errors.InvalidArgument(_absent(name))
-    return SecretsResponse(data={"hash": (await opened.path_hashes.load())(fields.text(data, "input"))})
+    return SecretsResponse(data={"hash": str((await opened.path_hashes.load())(fields.text(data, "input")))})
 
 
 def _absent(name: str) -> str:

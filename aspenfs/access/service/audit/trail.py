@@ -1,6 +1,7 @@
 """Writes the audit trail to `audit/` in the state directory, which may be on a separate disk.
 
     audit/0000000000000001.jsonl     the name is the number of the file's first record
+    audit/activity/, audit/admin/    the trails of `access/core/audit/acts.py`, which block nothing
 
 A record is in the page cache before its access is answered, and on disk within 250 ms. All blocks of a file
 are allocated when it is created. So a full disk is detected between two files, before any access that could
@@ -23,8 +24,9 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import SECRETS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
-from aspenfs.access.core.audit.records import OK, AuditRecord, TrailHead, TrailHeads
+from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX, KIB
@@ -33,17 +35,25 @@ from aspenfs.seams import Clock
 log = logging.getLogger(__name__)
 
 DIRECTORY: Final = "audit"
+ACT_FILE_BYTES: Final = 1024 * KIB  # small, since every node allocates one
+ACT_FILES_MAX: Final = 256
 SYNC_S: Final = 0.2  # from a record to its sync
 HEAD_S: Final = 60  # between two publications of the trail's head
 _LAST_BYTES: Final = 256 * KIB  # kept free in each file, for accesses that have begun; far more than a line
 _BATCHES_MAX: Final = 50  # that wait for a slow audit device: 10 s of records
 _KEEP_SIZE: Final = 1  # fallocate(2): blocks for what comes, and the file ends where its bytes do
+_NO_LOGIN: Final = 2**32 - 1
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 def files(directory: Path) -> list[Path]:
     """Returns the audit files in `directory`, oldest first."""
     return sorted(directory.glob("*.jsonl"))
+
+
+def directory_of(top: Path, trail: str) -> Path:
+    """Returns the directory of one of `TRAILS`, given that of the secrets."""
+    return top if trail == SECRETS else top / trail
 
 
 class AuditTrail:
@@ -57,7 +67,11 @@ class AuditTrail:
         *,
         file_bytes: int = AUDIT_FILE_BYTES,
         files_max: int = AUDIT_FILES_MAX,
+        name: str = SECRETS,
     ) -> None:
+        self._name, self._loss = name, ""
+        self._label = "" if name == SECRETS else f',"trail":"{name}"'
+        self._encrypted: set[int] = set()  # the `hash` of each HMAC whose path the current file has
         self._directory, self._clock, self._heads = directory, clock, heads
         self._file_bytes, self._files_max = file_bytes, files_max
         self._file = -1
@@ -104,7 +118,10 @@ class AuditTrail:
         if is_stranger and not self._strangers.take(self._clock.monotonic_ns()):
             self._left_out += 1
             return
-        line, link = self._link.add(self._fields(access))
+        path, encrypted = access.path, ""
+        if isinstance(path, HashedPath) and hash(path) not in self._encrypted:
+            encrypted = f',"encrypted_path":"{path.encrypted()}"'
+        line, link = self._link.add(self._fields(access, encrypted))
         try:
             if os.write(self._file, line) < len(line):
                 raise OSError(errno.ENOSPC, "only a part could be written")
@@ -113,22 +130,38 @@ class AuditTrail:
             os.ftruncate(self._file, self._size)
             raise self._refusal(error) from None
         self._link, self._size, self._left_out = link, self._size + len(line), 0
+        self._encrypted.add(hash(path))
         self._uncopied.append(line)
         self._written.set()
 
+    def offer(self, access: AuditRecord) -> None:
+        try:
+            self.check_room()
+            self.write(access)
+            self._loss = ""
+        except (errors.AspenError, OSError) as error:
+            self._left_out, self._loss = self._left_out + 1, str(error)
+
+    def losses(self) -> list[ClusterProblem]:
+        """Returns a warning for `aspen status` if the last offered record could not be written."""
+        advice = "fix that; the next record counts the missing ones as `left_out`"
+        return [ClusterProblem(self._loss, advice)] if self._loss else []
+
     def _refusal(self, error: OSError) -> errors.AspenError:
-        told = f"the audit trail in {self._directory} cannot be written, so no secret is read or written"
+        effect = "no secret is read or written" if self._name == SECRETS else "records are left out"
+        told = f"the audit trail in {self._directory} cannot be written, so {effect}"
         if error.errno in _FULL:
             return errors.NoSpace(f"{told}: its disk is full")
         return errors.Unavailable(f"{told}: {error.strerror}")
 
-    def _fields(self, access: AuditRecord) -> str:
+    def _fields(self, access: AuditRecord, encrypted: str) -> str:
         operation, path, result, version, revision, uid, gid, pid, token, remote, client = access[:11]
         name = quoted(self._names.find(pid)) if pid else '""'
         return (
             f'"time":"{self._time()}","uid":{_number(uid)},"gid":{_number(gid)},"pid":{_number(pid or None)},'
             f'"command":{name},"token":{quoted(token)},"remote":{quoted(remote)},"operation":"{operation}",'
-            f'"path":{quoted(path)},"version":{version or "null"},"result":"{result}","revision":{revision}'
+            f'"path":{quoted(path)}{encrypted},"version":{version or "null"},'
+            f'"result":"{result}","revision":{revision}'
             + (f',"client":{quoted(client)}' if client else "")
             + (f',"reason":{quoted(access.reason)}' if access.reason else "")
             + (
@@ -136,6 +169,10 @@ class AuditTrail:
                 if access.entity
                 else ""
             )
+            + (f',"holder":{quoted(access.holder)}' if access.holder else "")
+            + (self._label and self._label + _login_field(pid))
+            + (f',"act":{quoted(access.act)}' if access.act else "")
+            + (f',"details":{access.details}' if access.details else "")
             + (f',"left_out":{self._left_out}' if self._left_out else "")
         )
 
@@ -151,6 +188,7 @@ class AuditTrail:
         """Resumes the last file of the previous run after its last whole record, or starts a new file if that
         is not possible.
         """
+        self._directory.parent.mkdir(mode=0o700, exist_ok=True)
         self._directory.mkdir(mode=0o700, exist_ok=True)
         found, known = files(self._directory), self.known()
         self._link = known.link if known is not None else ChainLink()
@@ -179,7 +217,7 @@ class AuditTrail:
         """Starts a new file and deletes the oldest ones beyond the limit. Raises OSError, changing nothing,
         if there is no room.
         """
-        line, link = self._link.begin_file(self._time())
+        line, link = self._link.begin_file(self._time(), self._label)
         path = self._directory / f"{link.record:016d}.jsonl"
         descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
@@ -193,10 +231,18 @@ class AuditTrail:
         if self._file >= 0:
             self._replaced.append(self._file)
         self._file, self._size, self._link, self._failed = descriptor, len(line), link, ""
-        for old in files(self._directory)[: -self._files_max]:
+        self._encrypted.clear()
+        found, kept = files(self._directory), self._files_max
+        if self._name != SECRETS and self._free_bytes() < 3 * AUDIT_FILE_BYTES:
+            kept = min(kept, max(2, len(found) - 1))  # the rest of the disk is for the trail of secrets
+        for old in found[:-kept]:
             old.unlink()
         self._first = int(files(self._directory)[0].stem)
         self._written.set()
+
+    def _free_bytes(self) -> int:
+        disk = os.statvfs(self._directory)
+        return disk.f_bavail * disk.f_frsize
 
     # --- background tasks ---
 
@@ -217,8 +263,9 @@ class AuditTrail:
         if self.synced != self._published:
             head = self.synced
             try:
-                await self._heads.write(head)
-                self._published = head
+                if self._heads.is_kept():
+                    await self._heads.write(head)
+                    self._published = head
             except errors.AspenError as error:
                 log.warning("audit: the cluster is told later how far the trail is: %s", error)
 
@@ -261,9 +308,7 @@ class AuditTrail:
         """
         if self._file < 0 and not self._failed:
             return None
-        disk = os.statvfs(self._directory)
-        free = disk.f_bavail * disk.f_frsize
-        if free >= 2 * self._file_bytes and not self._failed:
+        if self._free_bytes() >= 2 * self._file_bytes and not self._failed:
             return None
         left = 0 if self._failed else max(0, self._file_bytes - _LAST_BYTES - self._size)
         after = f"after {left >> 10} KiB of records more " if left else ""
@@ -322,6 +367,14 @@ class _ProcessNames:
                     return ""
                 os.close(self._open.pop(pid))
         return ""
+
+
+def _login_field(pid: int | None) -> str:
+    """Returns the field with the user who has logged in, which sudo and su leave as it is; "" if unknown."""
+    with suppress(OSError, ValueError):
+        if pid and (uid := int(Path(f"/proc/{pid}/loginuid").read_bytes())) != _NO_LOGIN:
+            return f',"login_uid":{uid}'
+    return ""
 
 
 def _number(value: int | None) -> str:

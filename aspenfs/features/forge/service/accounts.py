@@ -3,7 +3,6 @@
 An account is an entity of secrets/. The manual is docs/forge/accounts.md.
 """
 
-from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple
 
@@ -17,7 +16,7 @@ from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.access.core.unsealed import UnsealedCore
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.core.validation import check_line
-from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod
+from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
 from aspenfs.state_machine.levels import LOGINS
 
 PATH: Final = "forge-account"  # and one of `PARTS`
@@ -166,11 +165,13 @@ async def _revoke_token(requester: Requester, given: JSON) -> None:
     await account.secrets.personal_tokens.revoke(account.ids, check_line("name", given.get("name", "")))
 
 
-METHODS: Final[Mapping[str, SelfServiceMethod]] = {
-    "account.show": SelfServiceMethod(show, "of"),
-    "account.set": SelfServiceMethod(_set, "of full_name email"),
-    "account.add-key": SelfServiceMethod(_add_key, "of key title"),
-    "account.remove-key": SelfServiceMethod(_remove_key, "of key"),
-    "account.create-token": SelfServiceMethod(_create_token, "name read write checks ttl"),
-    "account.revoke-token": SelfServiceMethod(_revoke_token, "of name"),
-}
+METHODS: Final = audited_methods(
+    {
+        "account.show": SelfServiceMethod(show, "of"),
+        "account.set": SelfServiceMethod(_set, "of full_name email"),
+        "account.add-key": SelfServiceMethod(_add_key, "of key title"),
+        "account.remove-key": SelfServiceMethod(_remove_key, "of key"),
+        "account.create-token": SelfServiceMethod(_create_token, "name read write checks ttl"),
+        "account.revoke-token": SelfServiceMethod(_revoke_token, "of name"),
+    }
+)

@@ -18,7 +18,7 @@ from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import ROLES, change_settings
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
-from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod
+from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
 from aspenfs.features.forge.service.rpc import describe_repository
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s"))
@@ -107,12 +107,14 @@ async def _delete(requester: Requester, given: JSON) -> None:
     await forge.store.committed(forge.store.revision)
 
 
-METHODS: Final[Mapping[str, SelfServiceMethod]] = {
-    "forge.create": SelfServiceMethod(_create, f"name {_SETTINGS}"),
-    "forge.list": SelfServiceMethod(_list, "folder"),
-    "forge.show": SelfServiceMethod(_show, "name"),
-    "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS}"),
-    "forge.policy": SelfServiceMethod(_policy, "name text expected"),
-    "forge.rename": SelfServiceMethod(_rename, "name new_name"),
-    "forge.delete": SelfServiceMethod(_delete, "name"),
-}
+METHODS: Final = audited_methods(
+    {
+        "forge.create": SelfServiceMethod(_create, f"name {_SETTINGS}"),
+        "forge.list": SelfServiceMethod(_list, "folder"),
+        "forge.show": SelfServiceMethod(_show, "name"),
+        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS}"),
+        "forge.policy": SelfServiceMethod(_policy, "name text expected"),
+        "forge.rename": SelfServiceMethod(_rename, "name new_name"),
+        "forge.delete": SelfServiceMethod(_delete, "name"),
+    }
+)

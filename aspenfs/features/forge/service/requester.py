@@ -1,7 +1,7 @@
 """The caller of a self-service method, whether by the pages, the HTTP API or a socket, and its permissions.
 
 Each change by `accounts.py` and `management.py` is checked against the policies of secrets/, and has a record
-in their audit trail. `tracker_rpc.py` needs only what the pages of issues and patches need.
+in the audit trail. `tracker_rpc.py` needs only what the pages of issues and patches need.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.control.command import Call, Handler
+from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
@@ -52,7 +54,9 @@ class Requester:
         name = check_repository(check_line("name", name))
         with suppress(errors.NotFound):
             if self.may_read(repository := self.service.forge.find(name)):
+                record_read(name, self.who)
                 return repository
+            record_read(name, self.who, errors.AccessDenied)
         raise errors.NotFound(f"there is no repository {name!r} that you may read")
 
     def author(self, repository: Repository) -> Principal:
@@ -89,21 +93,29 @@ def known_fields(given: Mapping[str, Any], fields: str) -> dict[str, Any]:
 
 
 class SelfServiceMethod(NamedTuple):
-    """A method, and the names of its fields with spaces between them."""
+    """A method, and the names of its fields with spaces between them. With a `name` its calls are audited."""
 
     run: Callable[[Requester, JSON], Awaitable[Any]]
     fields: str
+    name: str = ""
 
     async def __call__(self, requester: Requester, given: Mapping[str, Any]) -> Any:
         """Runs the method with the fields that are not None. Raises InvalidArgument for an unknown one."""
-        return await self.run(requester, known_fields(given, self.fields))
+        with administering(by_process(requester.who.subject, requester.credentials.pid), self.name, given):
+            return await self.run(requester, known_fields(given, self.fields))
 
     def handler(self, service: ForgeService, *, is_for_users: bool) -> Handler:
         """Returns the method's handler for the control socket, or for the users' socket."""
 
+        method = self if is_for_users else self._replace(name="")  # the control socket audits its own calls
+
         async def handle(call: Call) -> Any:
             await service.forge.store.barrier()
             who = service.people.who(call.uid, call.gid)
-            return await self(Requester.local(service, call, who, is_for_users=is_for_users), call.params)
+            return await method(Requester.local(service, call, who, is_for_users=is_for_users), call.params)
 
         return handle
+
+
+def audited_methods(methods: Mapping[str, SelfServiceMethod]) -> Mapping[str, SelfServiceMethod]:
+    return {name: method._replace(name=name) for name, method in methods.items()}

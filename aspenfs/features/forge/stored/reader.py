@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import no_pause
+from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.files import BareDirectory, GitDirectory
 from aspenfs.features.forge.tree.bare.local_files import LocalFileTable
@@ -87,7 +88,17 @@ class OldRepositories:
             settings = self._live.forge.by_id(identity).settings
             if not settings.deleted and settings.may_read(self._live.people.who(caller.uid, caller.gid)):
                 return
+        self.record(identity, caller, errors.AccessDenied)
         raise errors.AccessDenied("not a reader of this repository, or it was deleted")
+
+    def record(self, identity: bytes, caller: Caller | None, error: type[Exception] | None = None) -> None:
+        """Audits a read, under the name that the repository had in the snapshot."""
+        if identity and caller is not None:
+            name, who = (
+                self.forge.by_id(identity).settings.name,
+                self._live.people.who(caller.uid, caller.gid),
+            )
+            record_read(name, who, error, act="git.read_snapshot", pid=caller.pid)
 
 
 class RepositoryNode(Node):
@@ -132,6 +143,7 @@ class RepositoryNode(Node):
 
     async def open(self, caller: Caller | None) -> OpenFile:
         await self._part.admit(self._identity, caller)
+        self._part.record(self._identity, caller)
         return await self._inner.open(os.O_RDONLY, caller or _Daemon())
 
     async def readlink(self) -> bytes:

@@ -4,12 +4,14 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.lru import Lru
+from aspenfs.vfs.tree import Caller
 
 RECENT_VISIT_NS: Final = 60_000_000_000
 ACCEPTED_BYTES_MAX: Final = 500_000  # some 1,000 branches of the latest pushes
@@ -88,8 +90,12 @@ class MountedRepository:
         """
         settings = self.repository.settings
         if not settings.may_read(self.who(user)):
+            record_read(settings.name, self.who(user), errors.AccessDenied)
             raise errors.AccessDenied(f"{settings.name}: not a reader")
         self.owner.visit(user)
+
+    def record_open(self, caller: Caller) -> None:
+        record_read(self.repository.settings.name, self.people.who(caller.uid, caller.gid), pid=caller.pid)
 
     def note_refs(self) -> None:
         """Advances `time_ns` if refs have changed since the last call."""

@@ -66,6 +66,9 @@ class ForgeNode:
                 found.append(None)
         return found
 
+    def record_open(self, caller: Caller) -> None:
+        """Audits that a file of a repository was opened. A lookup is no read: `ls -l forge/` makes some."""
+
     async def names(self) -> Sequence[bytes]:
         return ()
 

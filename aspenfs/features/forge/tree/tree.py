@@ -181,6 +181,7 @@ class ForgeTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         node = await self._node(ino, caller)
         await node.enter(caller)
+        node.record_open(caller)
         file = await node.open(flags, caller)
         if isinstance(file, FrozenFile) and file.content and not flags & os.O_ACCMODE:
             await self._mount.extend(ino, file.content)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUser, decide, unrestricted
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.resources import Resources
@@ -327,11 +328,14 @@ class TopicsTree(Tree):
         place, text = self._inodes.item(parent), name.decode(errors="replace")
         if not self._is_operator(caller):
             raise errors.AccessDenied("topics and groups are created by root and the daemon's user")
+        subject = by_process(self._subjects(caller.uid, caller.gid), caller.pid)
         if place.kind is TopicPathKind.ROOT:
-            await self.topics.create(text)
+            with administering(subject, "topic.create", {"topic": text}):
+                await self.topics.create(text)
         elif place.kind is TopicPathKind.GROUPS:
             place.find(self.topics)
-            await self.topics.create_group(place.topic, text)
+            with administering(subject, "topic.create_group", {"topic": place.topic, "group": text}):
+                await self.topics.create_group(place.topic, text)
         else:
             raise errors.NotPermitted("mkdir creates a topic in topics/, or a group in groups/")
         return await self.lookup(parent, name)

@@ -61,6 +61,9 @@ class BareNode(ForgeNode):
         if caller is not None:
             self.area.admit(UserIds(caller.uid, caller.gid))
 
+    def record_open(self, caller: Caller) -> None:
+        self.area.record_open(caller)
+
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
         """Refuses all attribute changes, even of times. Git then writes the object again, which protects it
         from gc.

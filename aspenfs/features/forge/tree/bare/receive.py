@@ -16,6 +16,8 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import by_process
+from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
@@ -75,7 +77,8 @@ class GitWriteHandler:
         self._user, self._pid = UserIds(caller.uid, caller.gid), caller.pid
         self._who, settings = area.who(self._user), area.repository.settings
         if not settings.may_push(self._who):
-            raise errors.AccessDenied(f"{settings.name}: not a writer")
+            with recorded_push(settings.name, self._who):
+                raise errors.AccessDenied(f"{settings.name}: not a writer")
 
     def _check_own(self, local: LocalEntry) -> None:
         if self._user.uid not in (0, local.uid):
@@ -288,9 +291,8 @@ class GitWriteHandler:
     async def _change(self, changes: Sequence[RefChange]) -> None:
         area, lock = self.area, self.local.file(IMPORT_LOCK.encode())
         is_import = lock is not None and lock.uid == self._user.uid and area.host.is_alive(lock.pid)
-        await change_refs(
-            area.repository, changes, self._who, area.forge.clock.time_ns(), closes=not is_import
-        )
+        who = self._who._replace(subject=by_process(self._who.subject, self._pid))
+        await change_refs(area.repository, changes, who, area.forge.clock.time_ns(), closes=not is_import)
 
     async def _check(self, changes: Sequence[RefChange]) -> None:
         for start in range(0, len(changes), CHANGES_MAX):

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.policy import RepositorySettings
 from aspenfs.features.forge.core.ports import NO_UID, Principal
@@ -69,6 +70,7 @@ class BrowseContext:
         """Raises AccessDenied if the caller may not read the repository, and Stale if it was deleted."""
         settings = self.settings
         if caller is not None and not settings.may_read(self.who(caller)):
+            record_read(settings.name, self.who(caller), errors.AccessDenied)
             raise errors.AccessDenied(f"{settings.name}: not a reader")
 
     @contextmanager
@@ -128,6 +130,9 @@ class BrowseNode(ForgeNode):
         if self.is_live:
             await self.view.area.fresh()
         self.view.admit(caller)
+
+    def record_open(self, caller: Caller) -> None:
+        self.view.area.record_open(caller)
 
     async def find_all(self, names: Sequence[bytes]) -> list[ForgeNode | None]:
         """Looks up one page of a listing, letting other tasks run. Returns None for each name that

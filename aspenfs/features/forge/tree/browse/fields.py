@@ -9,6 +9,7 @@ from abc import abstractmethod
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import administering
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.tracker import items
@@ -61,7 +62,8 @@ class PolicyField(EditableField):
 
     async def store(self, who: Principal, text: str, base: str) -> str:
         view = self.view
-        return policy_file.render(await view.area.forge.set_policy(view.settings.name, who, text, base))
+        with administering(who.subject, "forge.policy", {"name": view.settings.name, "text": text}):
+            return policy_file.render(await view.area.forge.set_policy(view.settings.name, who, text, base))
 
 
 class NewIssueField(EditableField):

@@ -12,6 +12,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from aspenfs import errors
+from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.lfs.objects import LfsReader
 from aspenfs.features.forge.core.lfs.pointers import OID, check_pointer
@@ -68,9 +69,10 @@ async def _body(exchange: HttpExchange) -> Json:
 
 def pusher(visitor: Visitor, repository: Repository) -> Principal:
     """Returns the principal for an upload. Raises AccessDenied or NotPermitted."""
-    who, settings = visitor.changer(repository), repository.settings
-    if not settings.may_push(who):
-        raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
+    with recorded_push(repository.settings.name, visitor.who, act="lfs.write"):
+        who, settings = visitor.changer(repository), repository.settings
+        if not settings.may_push(who):
+            raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
     return who
 
 

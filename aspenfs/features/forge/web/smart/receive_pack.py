@@ -16,6 +16,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core import pkt_line
+from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref_chain
 from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, check_repository, printable_ref
 from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
@@ -219,11 +220,12 @@ def _resolve(repository: Repository, name: bytes) -> bytes | None:
 
 
 def _pusher(visitor: Visitor, repository: Repository) -> Principal:
-    who, settings = visitor.changer(repository), repository.settings
-    if not settings.may_push(who):
-        raise errors.NotPermitted(
-            f"{settings.name}: {who.name} is neither a writer nor a contributor: see `aspen forge set`"
-        )
+    with recorded_push(repository.settings.name, visitor.who, if_failed=True):
+        who, settings = visitor.changer(repository), repository.settings
+        if not settings.may_push(who):
+            raise errors.NotPermitted(
+                f"{settings.name}: {who.name} is neither a writer nor a contributor: see `aspen forge set`"
+            )
     return who
 
 
@@ -313,7 +315,8 @@ class _Push:
             raise errors.TxnTooLarge(f"--atomic takes {CHANGES_MAX} refs at most: push fewer, or without it")
         for change in changes:
             try:
-                self._check(change)
+                with recorded_push(self._repository.settings.name, self._who, [change], if_failed=True):
+                    self._check(change)
                 if self._is_kept_patch_ref(change):
                     self._results[change.name] = ""
             except errors.AspenError as error:

@@ -1,0 +1,120 @@
+"""Records what is done outside the secrets: the use of repositories, and acts of administration.
+
+Each of the two has its own trail, so that no flood of one kind displaces the records of another. Their paths
+are in clear, since a sealed node has no key for hashes. Recording never raises, and so blocks no act.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from aspenfs import errors
+from aspenfs.access.core.audit.details import details_of
+from aspenfs.access.core.audit.records import OK, AuditRecord
+from aspenfs.access.core.decision import Act, Decision, Subject
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock
+
+SECRETS, ACTIVITY, ADMIN = TRAILS = ("secrets", "activity", "admin")
+REPEAT_NS: Final = 10_000_000_000  # one fetch makes several requests, or opens hundreds of files
+_REPEATS_KEPT: Final = 4096
+_PATH_CHARS_MAX: Final = 512
+
+# A new method of these families is recorded, unless `_READING` has its verb.
+_ADMINISTRATION: Final = re.compile(
+    r"backup|kv\.compact|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
+    r"|(account|ca|chunks|client|export|forge|hook|leader|member|pruning|quota|snapshot|ticket|trash)\..+"
+)
+_READING: Final = re.compile(
+    r".+\.(check|dead|diff|dry_run|fsck|get|history|line|list|mountpoint|show|status)"
+    r"|forge\.import_(entries|item|refs)"  # the steps between `import_begin` and `import_finish`
+)
+_READING_WITHOUT: Final = {"policy": "text", "keep": "retention_ms", "schedule": "schedule"}
+_FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "export": "exports"}
+
+
+class ActTrail(Protocol):
+    def offer(self, access: AuditRecord) -> None:
+        """Appends a record, or counts it as left out if that is not possible."""
+
+
+class ActRecorder:
+    """Writes records to the trails ACTIVITY and ADMIN.
+
+    It is also the `Audit` for authenticating a caller whose act is recorded later: that keeps only refusals.
+    """
+
+    place: Final = ""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.trails: dict[str, ActTrail] = {}
+        self._recent: Lru[AuditRecord, int] = Lru(_REPEATS_KEPT)
+
+    def record(self, decision: Decision, revision: int) -> None:
+        known, act = decision.subject.identity, decision.act or Act(ACTIVITY, "")
+        result = OK if decision.is_allowed else act.error or errors.AccessDenied.__name__
+        ids = known.uid, known.gid, known.pid
+        access = AuditRecord(decision.action, decision.path[:_PATH_CHARS_MAX], result, 0, revision, *ids)
+        access = access._replace(remote=known.remote, act=act.name, details=details_of(act.params))
+        self._offer(act.trail, access.by(known))
+
+    def check_room(self) -> None:
+        pass
+
+    def write(self, access: AuditRecord) -> None:
+        if access.result != OK:
+            self._offer(ACTIVITY, access)
+
+    def _offer(self, trail: str, access: AuditRecord) -> None:
+        is_change = access.result == OK and access.details and access.operation != SecretsOperation.READ
+        if trail == ACTIVITY and not is_change:
+            same, now_ns = access._replace(revision=0, pid=None), self._clock.monotonic_ns()
+            if now_ns < (self._recent.get(same) or 0):
+                return
+            self._recent.keep(same, now_ns + REPEAT_NS, 1 + len(access.details) // _PATH_CHARS_MAX)
+        if trail in self.trails:
+            self.trails[trail].offer(access)
+
+
+def by_process(subject: Subject, pid: int | None) -> Subject:
+    """Returns a local user's subject, whose records name this process."""
+    return subject._replace(identity=replace(subject.identity, pid=pid))
+
+
+@contextmanager
+def recorded(subject: Subject, path: str, act: Act, *, if_failed: bool = False) -> Iterator[None]:
+    """Records the enclosed change with its outcome; with `if_failed`, only if it raises."""
+    done = Decision(True, subject, SecretsOperation.UPDATE, path, act=act)
+    try:
+        yield
+    except BaseException as error:
+        done._replace(is_allowed=False, act=act._replace(error=type(error).__name__)).record()
+        raise
+    if not if_failed:
+        done.record()
+
+
+def is_administration(method: str) -> bool:
+    """Whether a control method can be an act of administration."""
+    return bool(_ADMINISTRATION.fullmatch(method) and not _READING.fullmatch(method))
+
+
+@contextmanager
+def administering(subject: Subject, method: str, params: Mapping[str, Any]) -> Iterator[None]:
+    """Records the enclosed work as a call of this control method, unless that call only reads."""
+    family, _, verb = method.partition(".")
+    if not is_administration(method) or (
+        verb in _READING_WITHOUT and params.get(_READING_WITHOUT[verb]) is None
+    ):
+        yield
+        return
+    name = params.get("topic") or params.get("name")
+    path = f"{_FOLDERS[family]}/{name}" if family in _FOLDERS and isinstance(name, str) else "cluster"
+    if verb == "policy":  # other texts, such as a hook's, can hold a password
+        params = {"policy": params["text"]}
+    with recorded(subject, path.removesuffix(".git"), Act(ADMIN, method, params)):
+        yield

@@ -1,0 +1,62 @@
+"""Chooses what an audit record shows of a request's parameters.
+
+Only the values of listed parameters are shown, so a new parameter cannot bring a password into the trail.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any, Final
+
+HIDDEN: Final = "..."
+DETAILS_BYTES_MAX: Final = 32 * 1024  # a change of 100 refs fits
+_TEXT_CHARS_MAX: Final = 2000
+_NAME_CHARS_MAX: Final = 64
+_ITEMS_MAX: Final = 200
+_DEPTH_MAX: Final = 4
+_OF_RIGHTS: Final = re.compile(
+    r"name|type|disabled|[ug]id|hosts|canonical_id|mount_accessor|(token_)?policies"
+    r"|member_(entity|group)_ids|add|remove"
+)
+_OF_ACTS: Final = re.compile(
+    r"id|names?|new_name|paths?|to|act|member|client|user|of|topic|group|schedule|advertise|listen|addresses"
+    r"|readers|contributors|writers|reporters|admins|rules|refs|who|reviewers|checks|branch|policy"
+    r"|settings|publishers|consumers|accessor|fingerprint"
+)
+
+
+def details_of(params: Mapping[str, Any], listed: re.Pattern[str] = _OF_ACTS) -> str:
+    """Returns an act's parameters as JSON, or "" if it has none. Numbers and flags are always shown."""
+    if not params:
+        return ""
+    text = json.dumps(_shown(params, _DEPTH_MAX, listed), separators=(",", ":"))
+    return text if len(text) <= DETAILS_BYTES_MAX else '{"too_long":true}'
+
+
+def rights_in(path: str, data: Mapping[str, Any]) -> str:
+    """Returns, like `details_of`, the fields by which a request of Vault's API gives or takes rights."""
+    if not data or not path.startswith(("identity/", "auth/")):
+        return ""
+    found = {name: value for name, value in data.items() if _OF_RIGHTS.fullmatch(str(name))}
+    return details_of(found, _OF_RIGHTS)
+
+
+def _shown(value: Any, depth: int, listed: re.Pattern[str]) -> Any:
+    if isinstance(value, str | bytes):
+        text = value if isinstance(value, str) else value.decode(errors="backslashreplace")
+        text = text[:_TEXT_CHARS_MAX] + HIDDEN * (len(text) > _TEXT_CHARS_MAX)
+        return f"secrets/{HIDDEN}" if text.lstrip("./").startswith("secrets/") else text
+    if depth and isinstance(value, Mapping):
+        return {
+            str(name)[:_NAME_CHARS_MAX]: _shown(one, depth - 1, listed)
+            if isinstance(one, int) or listed.fullmatch(str(name))
+            else HIDDEN
+            for name, one in islice(value.items(), _ITEMS_MAX)
+            if one is not None
+        }
+    if depth and isinstance(value, list | tuple):
+        return [_shown(one, depth - 1, listed) for one in value[:_ITEMS_MAX]] + [HIDDEN] * (
+            len(value) > _ITEMS_MAX
+        )
+    return value if isinstance(value, int | None) else HIDDEN
