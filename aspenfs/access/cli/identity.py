@@ -123,6 +123,12 @@ def show(settings: GlobalOptions, who: str, as_json: bool) -> None:
 @click.pass_obj
 def disable(settings: GlobalOptions, who: str) -> None:
     """End all access of WHO at once, on every host. Certificates that were issued stay valid."""
+    if who.startswith("approle:") and not _lookup(settings, "entity", name=who):
+        try:  # a write creates the entity of a role that has none yet
+            ask(settings, "update", f"identity/entity/name/{who}", {"disabled": True})
+        except Failure as failure:
+            if failure.name != "InvalidArgument":
+                raise
     entity = _entity(settings, who)
     ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": True})
     click.echo(f"{entity['name']} is disabled")

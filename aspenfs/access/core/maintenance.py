@@ -33,6 +33,7 @@ class SecretsMaintenance:
         await core.seal.sets.catch_up()
         for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
             await lockouts.save()
+        await core.opened().logins.owners.expire(core.clock.time_ns())
         row, now_ns = core.store.get(TURN), core.clock.time_ns()
         began_ns = int.from_bytes(row.value, "big") if row is not None else 0
         if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:

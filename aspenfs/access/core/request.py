@@ -48,8 +48,11 @@ class Person:
     is_disabled: bool = False
 
     def name_for(self, own: str) -> str:
-        """Returns the name of a caller whose token or rule has the name `own`, which may be empty."""
-        return self.name if self.is_named or (self.is_linked and not own) else own
+        """Returns the name of a caller whose token or rule has the name `own`, which may be empty.
+
+        An AppRole's own name, which has a ':', does not count: the roles of all mounts share it.
+        """
+        return self.name if self.is_named or (self.is_linked and (not own or ":" in own)) else own
 
 
 NOBODY: Final = Person()

@@ -90,7 +90,13 @@ class UnsealedCore:
         self.path_hashes = PathHashes(system, entropy)
         self.audit_devices = AuditDevices(system)
         self.users = UnixUsers(self.storage_of(USERS))
-        identities = IdentityRows(self.storage_of(IDENTITY), IdentityIndex(store), clock, entropy)
+        identities = IdentityRows(
+            self.storage_of(IDENTITY),
+            IdentityIndex(store),
+            clock,
+            entropy,
+            lambda name: account.uid if (account := accounts(name)) else None,
+        )
         self.identities = identities
         self.people = People(identities, self.users, accounts)
         self.personal = PersonalData(identities)
@@ -103,6 +109,7 @@ class UnsealedCore:
             tuned=self.tuning,
             login_terms=self._login_terms,
             person_of=self.people.of_token,
+            named_ns=lambda: identities.former_names.latest_ns,
         )
         self.personal_tokens = PersonalTokens(self.tokens, self.tuning)
         self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
@@ -111,15 +118,15 @@ class UnsealedCore:
         self.mounts = MountTable(
             system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, *built_in, IDENTITY]
         )
+        self.logins = Logins(self.mounts, self.tokens, clock, self.people, store)
         self._fixed: Mapping[str, SecretsEngine] = {
             SYSTEM.storage: system_engine,
             TOKENS.storage: self.tokens,
             USERS.storage: self.users,
             WRAPPING.storage: self.wrapping,
             LEASES.storage: self.leases,
-            IDENTITY.storage: IdentityEngine(store, identities, self.mounts),
+            IDENTITY.storage: IdentityEngine(store, identities, self.mounts, self.logins.owners),
         }
-        self.logins = Logins(self.mounts, self.tokens, clock, self.people, store)
 
     def storage(self, name: bytes) -> SealedStorage:
         return SealedStorage(self._store, self._seal, self._entropy, self._realm, name)
@@ -145,6 +152,7 @@ class UnsealedCore:
                     self._fetch,
                     self._login_work,
                     self._store.require_level,
+                    self.logins.owners,
                 )
             )
         context = EngineContext(mount, storage, self._store, self._clock, self._entropy, self._work, tuned)

@@ -45,7 +45,7 @@ def believing(monkeypatch):
 
     def make(context):
         engine = Believing if context.mount().path == "auth/any" else AppRoles
-        return engine(context.storage, context.clock, context.entropy)
+        return engine(context.storage, context.clock, context.entropy, context=context)
 
     monkeypatch.setitem(methods.METHODS, "approle", kind._replace(make=make))
 

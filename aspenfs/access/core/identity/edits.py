@@ -167,6 +167,8 @@ class IdentityEditor:
             is_same = (old.accessor, old.name) == (accessor, name)
             alias = replace(alias, id=old.id, created_ns=old.created_ns, custom_metadata=old.custom_metadata)
             alias = replace(alias, metadata=old.metadata if is_same else {})
+            if is_same and former.groups != await self._draft.groups_apart_from(former, accessor):
+                alias = replace(alias, updated_ns=old.updated_ns)  # from which these memberships expire
             if not is_same or owner_id != former.id:
                 await self._detach(former, old)
         if data.get("custom_metadata") is not None:

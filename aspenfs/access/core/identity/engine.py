@@ -9,6 +9,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.identity.edits import IdentityEditor, check_fields
+from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import NAME_BYTES_MAX
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityAlias, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins import names
@@ -24,7 +25,10 @@ _BRIEF: Final = ("id", "name", "mount_accessor", "mount_path", "mount_type")
 class IdentityEngine:
     """The engine of identity/."""
 
-    def __init__(self, store: Store, rows: IdentityRows, mounts: MountTable) -> None:
+    def __init__(
+        self, store: Store, rows: IdentityRows, mounts: MountTable, owners: LoginOwners | None = None
+    ) -> None:
+        self._owners = owners
         self._store, self._rows, self._index, self._mounts = store, rows, rows.index, mounts
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
@@ -48,6 +52,8 @@ class IdentityEngine:
                 raise errors.InvalidArgument("missing entity ids to delete")
             return await self._edit(lambda editor: editor.delete(ENTITY, ids))
         data = {**data, key: value} if key else data
+        if self._owners and first == ENTITY and ":" in value:
+            await self._owners.add_role_entity(value[:NAME_BYTES_MAX])
         return await self._edit(lambda editor: (editor.write_alias if is_alias else editor.write)(kind, data))
 
     async def exists(self, path: str) -> bool:

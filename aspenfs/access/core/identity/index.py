@@ -1,6 +1,6 @@
 """Reads the relations between entities, local users and groups from the names of rows (`rows.py`).
 
-It needs no key and never waits, so the forge knows its users on a sealed node too.
+Reading needs no key and never waits, so the forge knows its users on a sealed node too.
 """
 
 from collections.abc import Iterable
@@ -42,6 +42,12 @@ class IdentityIndex:
         row = self._store.get(_CHANGED_KEY)
         return row.mod_revision if row is not None else 0
 
+    async def reaches(self, level: int) -> bool:
+        """Returns whether a feature level is in force, after raising it on a single node."""
+        if self._store.is_only_member:
+            await self._store.require_level(level)
+        return self._store.level >= level
+
     def below(self, *parts: str, limit: int = 0) -> list[str]:
         prefix = "".join(f"{segment(part)}/" for part in parts)
         found = names_below(self._store, _PREFIX + prefix.encode(), "", limit)
@@ -75,13 +81,18 @@ class IdentityIndex:
 
     def of_account(self, uid: int | None, name: str) -> str:
         """Returns the entity of a local user: the one with its uid or name as an alias, or else the one of
-        its name, unless that is another local user's. Root has none.
+        its name, unless that is another local user's. A disabled entity keeps that user through a rename.
+        Root has none.
         """
         if uid == 0:
             return ""
         if linked := self.one("entity-alias", UNIX, str(uid)) or self.one("entity-alias", UNIX, name):
             return linked
         namesake = self.named("entity", name)
+        if not namesake and (times := self.below("former", name.lower())):
+            former = self.one("former", name.lower(), times[-1])
+            former = self.one("merged", former) or former
+            namesake = former if self.is_disabled(former) else ""
         return namesake if namesake and not self.account_of(namesake) else ""
 
     def local_groups(self, names: Iterable[str]) -> list[str]:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final, Protocol
 
 from aspenfs import errors
+from aspenfs.access.core.identity.former_names import ALIAS
 from aspenfs.access.core.identity.index import TOKEN, UNIX, generated_name
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.method import Login, LoginRefusal
@@ -23,6 +24,7 @@ CACHE_NS: Final = 5_000_000_000  # after which the host's users and groups are l
 PEOPLE_KEPT: Final = 10_000
 ALIAS_CHARS_MAX: Final = 1024
 NAME_BYTES_MAX: Final = 128
+CONFIRM_NS: Final = 3600 * 10**9  # after which a login stores that it has confirmed the same groups
 _DELETED: Final = Person(is_disabled=True)
 
 
@@ -51,14 +53,19 @@ class People:
         self._rows, self._index, self._users, self._accounts = rows, rows.index, users, accounts
         self._known: Lru[Hashable, tuple[int, int, Person]] = Lru(PEOPLE_KEPT)
 
+    @property
+    def rows(self) -> IdentityRows:
+        return self._rows
+
     async def of_token(self, token: Token) -> Person:
-        """Returns a token's holder. It counts as disabled if its entity is deleted, or its creator's is
-        disabled.
+        """Returns a token's holder. It counts as disabled if its entity or its creator's is disabled or
+        deleted.
         """
         person = NOBODY
         if token.identity or token.entity not in ("", "root"):
-            person = await self._cached((token.identity, "" if token.identity else token.entity, None))
-        if token.creator and (creator := await self._entity(token.creator)) and creator.is_disabled:
+            key = token.identity, "" if token.identity else token.entity, None
+            person = await self._cached(key, token.named_ns)
+        if token.creator and (not (creator := await self._entity(token.creator)) or creator.is_disabled):
             return replace(person, is_disabled=True)
         return person
 
@@ -78,19 +85,24 @@ class People:
         person = await self._cached((id_, "", None)) if id_ else NOBODY
         return person if person.name.lower() == name.lower() else NOBODY
 
-    async def _cached(self, key: tuple[str, str, int | None]) -> Person:
+    def is_local_user(self, entity: IdentitySubject) -> bool:
+        """Whether this host has a user who belongs to the entity by its name."""
+        account = self._accounts(entity.listed_name)
+        return account is not None and self._index.of_account(account.uid, account.name) == entity.id
+
+    async def _cached(self, key: tuple[str, str, int | None], named_ns: int = 0) -> Person:
         id_, name, gid = key
         if not (revision := self._index.revision) and not id_:
             return NOBODY
-        now_ns, known = self._rows.clock.monotonic_ns(), self._known.get(key)
+        now_ns, known = self._rows.clock.monotonic_ns(), self._known.get((key, named_ns))
         if known is not None and known[0] == revision and now_ns < known[1]:
             return known[2]
         if id_:
             entity = await self._entity(id_)
             person = await self._linked(entity) if entity is not None else _DELETED
         else:
-            person = await (self._of_name(name) if gid is None else self._of_user(int(name), gid))
-        return self._known.keep(key, (revision, now_ns + CACHE_NS, person))[2]
+            person = await (self._of_name(name, named_ns) if gid is None else self._of_user(int(name), gid))
+        return self._known.keep((key, named_ns), (revision, now_ns + CACHE_NS, person))[2]
 
     async def _entity(self, id_: str) -> IdentitySubject | None:
         """Returns the entity with this id, or the one into which it was merged."""
@@ -99,14 +111,23 @@ class People:
         heir = await self._rows.get(ENTITY, self._index.one("merged", id_))
         return heir if heir is not None and id_ in heir.merged else None
 
-    async def _of_name(self, name: str) -> Person:
+    async def _of_name(self, name: str, named_ns: int) -> Person:
         """Returns the holder of a token that has only a name: an `entity_alias`, or a rule of auth/unix."""
-        if entity := await self._rows.by_alias(ENTITY, TOKEN, name):
-            return await self._linked(entity)
         rule = await self._users.named(name)
         user = str(rule.uid) if rule is not None else name.lower()
         account = self._accounts(user)
         uid, own = (account.uid, account.name) if account else (rule.uid if rule else None, user)
+        names = self._rows.former_names
+        if any(names.owner(ALIAS + one, named_ns) for one in {name.lower(), own, str(uid)}):
+            return _DELETED
+        former = names.owner(own, named_ns)
+        entity = await self._rows.by_alias(ENTITY, TOKEN, name)
+        alias = entity.alias_in(TOKEN) if entity else None
+        if entity and alias and (not former or former.id == entity.id or alias.created_ns < former.until_ns):
+            return await self._linked(entity)
+        if former:
+            entity = await self._entity(former.id)
+            return replace(_namesake(entity), is_named=own == name.lower()) if entity else _DELETED
         id_ = self._index.of_account(uid, own) or self._index.named(ENTITY, name)
         of_role = name if ":" in name else ""  # an AppRole's name is also its entity's id
         return _namesake(await self._entity(id_ or of_role))
@@ -143,7 +164,7 @@ class People:
             values |= template_values(group)
         return replace(person, policies=tuple(sorted(policies)), values=frozenset(values.items()))
 
-    async def log_in(self, accessor: str, login: Login) -> Person:
+    async def log_in(self, accessor: str, login: Login, *, may_take_name: bool = True) -> Person:
         """Returns the entity of a login, which it creates the first time, and updates its external groups.
 
         A new entity's name never comes from the caller. Raises LoginRefusal if the alias is unusable.
@@ -151,11 +172,12 @@ class People:
         if not 0 < len(login.alias) <= ALIAS_CHARS_MAX:
             raise LoginRefusal("the name of the alias is empty or too long")
         attempts = 0
+        confirm_ns = min(login.groups_ttl_s * 10**9 // 100 or CONFIRM_NS, CONFIRM_NS)
 
         async def edit(draft: IdentityEdit) -> str:
             nonlocal attempts
             attempts += 1
-            entity = await self._entity_for(draft, accessor, login)
+            entity = await self._entity_for(draft, accessor, login, may_take_name)
             if entity.is_disabled:
                 return entity.id
             claimed = [await self._rows.by_alias(GROUP, accessor, name) for name in set(login.groups)]
@@ -164,7 +186,9 @@ class People:
             if alias is None or alias.name != login.alias:
                 alias = await self._rows.new_alias(accessor, login.alias)
             elif groups == set(entity.groups) and (attempts > 1 or alias.metadata == login.alias_metadata):
-                return entity.id  # of simultaneous logins, any one may leave its metadata
+                age_ns = abs(self._rows.clock.time_ns() - alias.updated_ns)
+                if not any(claimed) or age_ns < confirm_ns:
+                    return entity.id  # of simultaneous logins, any one may leave its metadata
             alias = replace(alias, metadata=login.alias_metadata, updated_ns=self._rows.clock.time_ns())
             aliases = (*entity.aliases_outside(accessor), alias)
             draft.put(replace(entity, aliases=aliases, groups=tuple(sorted(groups))))
@@ -174,22 +198,39 @@ class People:
             return await self._cached((await self._rows.change(edit, is_login=True), "", None))
         raise LoginRefusal("the login has too many groups or too much metadata")
 
-    async def _entity_for(self, draft: IdentityEdit, accessor: str, login: Login) -> IdentitySubject:
+    async def _entity_for(
+        self, draft: IdentityEdit, accessor: str, login: Login, may_take_name: bool
+    ) -> IdentitySubject:
         """Returns the entity with the login's alias, or a new one.
 
-        That of an AppRole has the role's `Login.entity` as id and name, unless a role of another mount has
-        taken them. It stays the same when the role gets a new role ID.
+        That of an AppRole has the role's `Login.entity` as its name if that is free, and as its id if no
+        entity has ever had that. It stays the same when the role gets a new role ID.
         """
-        known = await self._rows.by_alias(ENTITY, accessor, login.alias)
+        known = await self._rows.by_alias(ENTITY, accessor, login.alias) or await self._of_role(
+            accessor, login
+        )
         if known is not None and (entity := await draft.get(ENTITY, known.id)):
             return entity
         if not login.entity:
             return self._rows.new(ENTITY)
-        if (former := await self._entity(login.entity)) is None:
-            return replace(self._rows.new(ENTITY), id=login.entity, name=login.entity)
-        entity = await draft.get(ENTITY, former.id)
-        is_own = entity is not None and (not entity.aliases or entity.alias_in(accessor))
-        return entity if entity is not None and is_own else self._rows.new(ENTITY)
+        new, name, names = self._rows.new(ENTITY), login.entity, self._rows.former_names
+        holder = await draft.get(ENTITY, self._index.named(ENTITY, name))
+        if not may_take_name or (holder and holder.aliases):
+            return new
+        if holder:  # a deleted role's, below the feature level at which it would have been renamed
+            return holder
+        if names.owner(name, 0) or names.owner(ALIAS + name, 0):
+            draft.exclude_logins()  # or the roles of two mounts could both take the name
+            return new if self._index.named(ENTITY, name) else replace(new, name=name)
+        return new if await self._entity(name) else replace(new, id=name, name=name)
+
+    async def _of_role(self, accessor: str, login: Login) -> IdentitySubject | None:
+        """Returns the entity that an AppRole has had under a former role ID."""
+        for key in self._index.below("entity-alias", accessor) if login.entity else ():
+            entity = await self._rows.get(ENTITY, self._index.one("entity-alias", accessor, key))
+            if entity and (alias := entity.alias_in(accessor)) and alias.metadata == login.alias_metadata:
+                return entity
+        return None
 
 
 def _namesake(entity: IdentitySubject | None) -> Person:

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final, TypeVar
 
 from aspenfs import errors, limits
+from aspenfs.access.core.identity.former_names import ALIAS, FORMER_NAMES, FormerNames, rows_giving_up
 from aspenfs.access.core.identity.index import CHANGED, TOKEN, UNIX, IdentityIndex, generated_name, segment
 from aspenfs.access.core.identity.ssh_keys import PersonalKey
 from aspenfs.access.core.storage import EngineStorage
@@ -72,6 +73,11 @@ class IdentitySubject:
     def aliases_outside(self, accessor: str) -> tuple[IdentityAlias, ...]:
         return tuple(alias for alias in self.aliases if alias.accessor != accessor)
 
+    @property
+    def listed_name(self) -> str:
+        """The name by which lists of people denote it."""
+        return f"@{self.name}" if self.kind == GROUP else self.name.lower()
+
     def index_rows(self) -> set[str]:
         kind, id_ = self.kind, self.id
         rows: list[tuple[str, ...]] = [("name", id_, self.name), (f"{kind}-name", self.name.lower(), id_)]
@@ -92,9 +98,20 @@ class IdentitySubject:
 
 
 class IdentityRows:
-    """Reads entities and groups through a cache, and changes them with `change`."""
+    """Reads entities and groups through a cache, and changes them with `change`.
 
-    def __init__(self, storage: EngineStorage, index: IdentityIndex, clock: Clock, entropy: Entropy) -> None:
+    `uid_of` returns the uid of this host's user with a name, if there is one.
+    """
+
+    def __init__(
+        self,
+        storage: EngineStorage,
+        index: IdentityIndex,
+        clock: Clock,
+        entropy: Entropy,
+        uid_of: Callable[[str], int | None] = lambda _: None,
+    ) -> None:
+        self.former_names, self.uid_of = FormerNames(index), uid_of
         self.storage, self.index, self.clock, self._entropy = storage, index, clock, entropy
         self._digests = CredentialDigests(storage, entropy)
         self._parsed: Lru[str, tuple[int, IdentitySubject]] = Lru(SUBJECTS_KEPT)
@@ -229,11 +246,20 @@ class IdentityEdit:
         """Writes the changes, in several commits only if they do not fit into one. Raises Conflict."""
         changes: dict[str, bytes | None] = {}
         expected: dict[str, int] = {}
+        latest_ns = self._rows.former_names.latest_ns
         for row, wanted in self._written.items():
             revision, former = self._read[row]
+            given_up: dict[str, bytes | None] = {}
+            if (
+                former
+                and (names := self._given_up(former, wanted))
+                and await self._rows.index.reaches(FORMER_NAMES)
+            ):
+                time_ns = max(self._rows.clock.time_ns(), latest_ns + 1)
+                given_up, latest_ns = rows_giving_up(names, former.id, latest_ns, time_ns), time_ns
             for subject in _steps(former, wanted):
                 old, new = (one.index_rows() if one else set() for one in (former, subject))
-                if changes and (row in changes or len(changes) + len(old ^ new) >= _ROWS_MAX):
+                if changes and (row in changes or len(changes) + len(old ^ new) + len(given_up) >= _ROWS_MAX):
                     done = await self._commit(changes, expected)
                     revision, changes, expected = done if row in changes else revision, {}, {}
                 changes[row] = json.dumps(asdict(subject)).encode() if subject else None
@@ -242,8 +268,25 @@ class IdentityEdit:
                     changes.setdefault(gone, None)  # unless it has moved to another entity
                 changes |= dict.fromkeys(sorted(new - old), b"")
                 expected |= {name: 0 for name in new - old if "-alias-taken/" in name and not self._had(name)}
+            changes |= given_up
         if changes:
             await self._commit(changes, expected)
+
+    def _given_up(self, former: IdentitySubject, wanted: IdentitySubject | None) -> list[str]:
+        """Returns the names that cease to denote an entity or group by a change."""
+        name = former.listed_name
+        if wanted is not None and wanted.listed_name == name:
+            return []
+        if former.kind == GROUP:
+            return [name]
+        uid = self._rows.uid_of(name)
+        if uid is not None and self._rows.index.of_account(uid, name) != former.id:
+            name = f"entity:{former.id}"  # the name has denoted somebody else's account, and goes on doing so
+        if wanted is not None or any(one and former.id in one.merged for one in self._written.values()):
+            return [name]
+        others = [alias.key for alias in former.aliases if alias.accessor in (UNIX, TOKEN)]
+        others += [id_ for id_ in (former.id, *former.merged) if ":" in id_]  # those of AppRoles
+        return [name, *(ALIAS + other for other in others)]
 
     async def _commit(self, changes: Mapping[str, bytes | None], expected: Mapping[str, int]) -> int:
         marks = dict.fromkeys((CHANGED,) if self._is_login else (CHANGED, _EDITED), b"")

@@ -22,6 +22,7 @@ from aspenfs.access.core.logins.method import (
     AuthMethodType,
     Login,
     LoginRefusal,
+    MethodContext,
     TokenParameters,
 )
 from aspenfs.access.core.logins.secret_ids import SecretId, SecretIds, new_id
@@ -110,13 +111,29 @@ class AppRole(TokenParameters):
     secret_id_ttl: int = 0
     local_secret_ids: bool = False
 
+    @property
+    def login(self) -> Login:
+        """What all logins of the role have in common. Its secret IDs share one alias."""
+        return Login(
+            alias=self.role_id,
+            parameters=self,
+            alias_metadata={"role_name": self.name},
+            entity=_ENTITY + self.name,
+        )
+
 
 class AppRoles:
     """The engine of an AppRole mount. `tuned` returns the mount's current limits."""
 
     def __init__(
-        self, storage: EngineStorage, clock: Clock, entropy: Entropy, tuned: Callable[[], Tuning] = Tuning
+        self,
+        storage: EngineStorage,
+        clock: Clock,
+        entropy: Entropy,
+        tuned: Callable[[], Tuning] = Tuning,
+        context: MethodContext | None = None,
     ) -> None:
+        self._context = context
         self._storage, self._entropy, self._tuned = storage, entropy, tuned
         self._digests = CredentialDigests(storage, entropy)
         self._secrets = SecretIds(storage, clock, entropy, self._digests, tuned)
@@ -163,6 +180,11 @@ class AppRoles:
         await self._secrets.tidy()
         await self.lockouts.tidy()
 
+    async def login_named(self, entity: str) -> Login | None:
+        """Returns the login of the role whose tokens have the name `entity`, if there is one."""
+        role = await self._get(entity.removeprefix(_ENTITY)) if entity.startswith(_ENTITY) else None
+        return role.login if role else None
+
     async def _get(self, name: str) -> AppRole | None:
         return (await self._read(name))[0]
 
@@ -194,6 +216,8 @@ class AppRoles:
                 changes[f"id/{await self._digests.of(former.role_id)}"] = None
         if former is None:  # the removal of a role of this name may have been interrupted
             await self._secrets.remove_all(role.name)
+            if self._context and self._context.events:
+                await self._context.events.creating_role(self._context.mount(), role.login)
         try:
             await self._storage.commit(changes, expected)
         except errors.Conflict:
@@ -212,6 +236,8 @@ class AppRoles:
             return await self._put(role_fields.changed(role, data, _OLDER), former, revision)
         if operation is SecretsOperation.DELETE:
             if role is not None:
+                if self._context and self._context.events:
+                    await self._context.events.deleting_role(self._context.mount(), role.login)
                 place = f"id/{await self._digests.of(role.role_id)}"
                 await self._storage.commit({f"role/{name}": None, place: None}, {f"role/{name}": revision})
                 await self._secrets.remove_all(name)
@@ -272,12 +298,10 @@ class AppRoles:
             if used is None:
                 raise LoginRefusal("invalid secret ID")
             secret = used
-        return Login(
-            alias=role.role_id,
+        return replace(
+            role.login,
             parameters=replace(role, token_bound_cidrs=secret.token_cidrs or role.token_bound_cidrs),
             metadata={**secret.metadata, "role_name": role.name},
-            alias_metadata={"role_name": role.name},  # all secret IDs of the role share the alias
-            entity=_ENTITY + role.name,
         )
 
 
@@ -302,7 +326,7 @@ def _limits(role: AppRole) -> SecretId:
 
 
 METHOD: Final = AuthMethodType(
-    lambda context: AppRoles(context.storage, context.clock, context.entropy, context.tuned),
+    lambda context: AppRoles(context.storage, context.clock, context.entropy, context.tuned, context),
     _ROUTES,
     refusal="invalid role or secret ID",
     folded=(_AN_APPROLE,),

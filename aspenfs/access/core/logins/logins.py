@@ -8,6 +8,7 @@ from typing import cast
 
 from aspenfs import errors
 from aspenfs.access.core.audit.records import AuditScope
+from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins import addresses
 from aspenfs.access.core.logins.cert.method import CertLogins
@@ -15,11 +16,10 @@ from aspenfs.access.core.logins.failed_logins import FailedLogins
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.mounts import EngineMount, MountTable
-from aspenfs.access.core.request import JSON, CallerIdentity, SecretsRequest, SecretsResponse
+from aspenfs.access.core.request import JSON, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.seams import Clock
-from aspenfs.state_machine.levels import LOGINS
 from aspenfs.state_machine.store import Store
 
 
@@ -29,7 +29,7 @@ class Logins:
     def __init__(
         self, mounts: MountTable, tokens: Tokens, clock: Clock, people: People, store: Store
     ) -> None:
-        self._people, self._store = people, store
+        self._people, self.owners = people, LoginOwners(store, people, mounts)
         self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
 
     async def attempt(
@@ -57,8 +57,7 @@ class Logins:
         if not addresses.allow(cidrs, request.caller.remote):
             raise LoginRefusal("the address is outside token_bound_cidrs")
         auth = dict(described(login, mount))
-        if self._store.level >= LOGINS:  # an AppRole logs in without that level too
-            person = await self._people.log_in(mount.accessor, login)
+        if (person := await self.owners.log_in(mount, login)) is not NOBODY:
             entry.add(entity=person.name, entity_id=person.id)
             if person.is_disabled:
                 entry.add(reason="the identity is disabled")
@@ -75,7 +74,13 @@ class Logins:
         found = await self._mounts.find(token.path)
         if found is None or found[0].type not in METHODS:
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
-        return _limits(await self._method(found[0]).renew(token, caller))
+        parameters, person = (
+            await self._method(found[0]).renew(token, caller),
+            await self._people.of_token(token),
+        )
+        if person.id and not await self.owners.has_login(person.id, found[0]):
+            raise errors.InvalidArgument("the login of this token was deleted or unlinked: log in again")
+        return _limits(parameters)
 
     async def would_repeat(self, path: str, caller: CallerIdentity) -> bool:
         """Whether a login by certificate at `path` would give the policies and metadata that `caller` has."""

@@ -100,7 +100,8 @@ class Login:
     `alias` is the name that the method knows the caller by, unique within the mount. `groups` are the names
     of its external groups. `metadata` is the token's, `alias_metadata` is the alias's. `display_name` follows
     the mount's name in the token's. `renewal` is kept as `Token.login`, for `AuthMethod.renew`; it is never
-    shown. `entity` is the name that tokens of AppRole have had since before identities.
+    shown. `entity` is the name that tokens of AppRole have had since before identities. `groups_ttl_s` is
+    how long `groups` count without another login; 0 means for ever.
     """
 
     alias: str
@@ -113,6 +114,7 @@ class Login:
     renewable: bool = True
     entity: str = ""
     warnings: Sequence[str] = ()
+    groups_ttl_s: int = 0
 
 
 class LoginRefusal(errors.InvalidArgument):
@@ -134,6 +136,22 @@ class AuthMethod(SecretsEngine, Protocol):
 
         `caller` asks for the renewal. Raises InvalidArgument if the token may not be renewed.
         """
+
+
+class LoginEvents(Protocol):
+    """What a method reports so that identities follow it (`identity/login_owners.py`)."""
+
+    async def deleting_user(self, mount: EngineMount, name: str) -> None:
+        """Parts a user from its entity, which is disabled if it has no other way to log in."""
+
+    async def deleting_role(self, mount: EngineMount, login: Login) -> None:
+        """Parts an AppRole from its entity."""
+
+    async def creating_role(self, mount: EngineMount, login: Login) -> None:
+        """Makes sure that a new AppRole inherits nothing from a deleted one of its name."""
+
+    async def claimed(self, mount: EngineMount, alias: str, groups: Sequence[str]) -> None:
+        """Ends the memberships that a provider no longer lists, whether or not the login succeeds."""
 
 
 class Fetched(NamedTuple):
@@ -190,6 +208,7 @@ class MethodContext(NamedTuple):
     fetch: Fetch = no_fetch
     login_work: Executor = run_inline
     require_level: Callable[[int], Awaitable[None]] | None = None  # that of the `Store`
+    events: LoginEvents | None = None
 
     def tuned(self) -> Tuning:
         return self.mount().tuning

@@ -162,11 +162,20 @@ class PasswordUsers:
                 used = {older: newer for older, newer in _OLDER.items() if values[newer]}
                 return SecretsResponse(data=role_fields.shown(values, used))
             case SecretsOperation.DELETE:
-                await self._storage.commit({f"user/{name}": None})
+                await self._delete(name)
                 if await self.lockouts.is_locked(name):
                     await self.lockouts.unlock(name)
                 return DONE
         return await self._write(names.checked(name, "username"), below, request)
+
+    async def _delete(self, name: str) -> None:
+        """Deletes a user. Its alias goes first, or an interruption would leave that to a successor."""
+        events = self._context.events if await self.exists(name) else None
+        if events:
+            await events.deleting_user(self._context.mount(), name)
+        await self._storage.commit({f"user/{name}": None})
+        if events:  # a login in between has made another entity
+            await events.deleting_user(self._context.mount(), name)
 
     async def exists(self, path: str) -> bool:
         return self._storage.stat(f"user/{path.removeprefix('users/').lower()}") is not None

@@ -113,9 +113,9 @@ def unknown_templates(text: str) -> Sequence[str]:
 def value_of(template: str, entity: str, values: Mapping[str, str]) -> str:
     """Returns a template's value for a caller with the name `entity` and `Person.values`; "" if it has none.
 
-    Without an entity, and for an AppRole, the name is also the id.
+    Without an entity, the name is also the id.
     """
-    is_name = template == _NAME or (template == _ID and (_ID not in values or ":" in entity))
+    is_name = template == _NAME or (template == _ID and _ID not in values)
     return entity if is_name else values.get(template, "")
 
 

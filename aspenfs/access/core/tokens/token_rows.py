@@ -41,7 +41,7 @@ ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generat
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 # Release 0.2.0 cannot read these fields, so a row has them only if they are set.
-_NEWER: Final = ("login", "identity", "creator", "scope", "maker_policies")
+_NEWER: Final = ("login", "identity", "creator", "scope", "maker_policies", "named_ns")
 _PERSONAL_MADE: Final = "personal-made"
 _SECRET_BYTES: Final = 24
 TOKEN_CHARACTERS: Final = len("hvs.") + _SECRET_BYTES * 4 // 3
@@ -60,7 +60,8 @@ class Token:
     limits renewals, counted from the creation; 0 means the system's limit. `parent` is the parent's ID, or ""
     for an orphan. `login` is what its auth method checks again at a renewal. `identity` is the id of its
     entity, and `entity` only a name. `creator` is another entity, with which the token is disabled.
-    `scope` and `maker_policies` narrow a personal token (`personal_tokens.py`).
+    `scope` and `maker_policies` narrow a personal token (`personal_tokens.py`). `named_ns` is the time at
+    which `entity` was meant (`identity/former_names.py`).
     """
 
     accessor: str
@@ -87,6 +88,7 @@ class Token:
     creator: str = ""
     scope: Mapping[str, Sequence[str]] = field(default_factory=dict)
     maker_policies: Sequence[str] = ()
+    named_ns: int = 0
 
 
 @dataclass(frozen=True, slots=True)

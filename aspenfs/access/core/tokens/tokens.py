@@ -87,7 +87,7 @@ class Tokens:
     whether a caller has that capability on a path of this mount; it may then grant policies that it lacks.
     `tuned` returns the limits of the mount that contains a path, or None. `login_terms` returns what the role
     of a login's token grants now, with the keys that `login` reads; it raises InvalidArgument if the role is
-    gone. `person_of` returns the entity behind a token.
+    gone. `person_of` returns the entity behind a token, and `named_ns` the time for a new token's name.
     """
 
     def __init__(
@@ -101,8 +101,9 @@ class Tokens:
         tuned: Tuned = untuned,
         login_terms: LoginTerms = same_terms,
         person_of: PersonOf = nobody,
+        named_ns: Callable[[], int] = int,
     ) -> None:
-        self.person_of = person_of
+        self.person_of, self._named_ns = person_of, named_ns
         self._clock, self._sudo, self._tuned, self._login_terms = clock, sudo, tuned, login_terms
         self._rows = TokenRows(storage, clock, entropy, ended, self._is_mounted)
         self._roles = TokenRoles(storage)
@@ -356,6 +357,13 @@ class Tokens:
                 raise errors.InvalidArgument("restricted use token cannot generate child tokens")
             sudo = await self._sudo(request.caller, request.path)
             token, warnings = new_token.wanted(request, role, parent, sudo)
+            if token.entity and not token.identity:
+                is_inherited = (
+                    parent and token.entity == parent.token.entity and not request.data.get("entity_alias")
+                )
+                token = replace(
+                    token, named_ns=parent.token.named_ns if parent and is_inherited else self._named_ns()
+                )
             check_enabled(await self.person_of(token))
             secret = clean(fields.text(request.data, "id", ""))
             if secret:

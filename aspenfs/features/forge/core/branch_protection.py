@@ -5,6 +5,7 @@ lacks. `refs/update.py` enforces them, and refuses pushes that are no fast-forwa
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from aspenfs.access.core.identity.former_names import DELETED, FormerNames
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.policy import RefRule, RepositorySettings, allows
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -53,22 +54,34 @@ def rules_of(repository: Repository, settings: RepositorySettings, name: bytes) 
     return [rule for rule in settings.rules if any(map(rule.matches, names))]
 
 
-def counting(settings: RepositorySettings, patch: TrackerItem, reviewers: Sequence[str] = ()) -> list[Review]:
+def counting(
+    settings: RepositorySettings,
+    patch: TrackerItem,
+    reviewers: Sequence[str] = (),
+    names: FormerNames | None = None,
+) -> list[Review]:
     """Returns the reviews that count: those of the patch's head by `reviewers`, or by writers if that is
     empty.
 
     Reviews by anybody who has pushed a revision of the patch do not count, nor do those by the namesake of an
-    imported author, who is probably the same person.
+    imported author, who is probably the same person. With `names`, a renamed reviewer counts once, and a
+    deleted one not at all.
     """
     authors = {revision.author for revision in patch.revisions}
     authors |= {name.partition(":")[2].lower() for name in authors if name.startswith((IMPORTED, MIGRATED))}
-    return [
-        review
-        for review in patch.reviews
-        if review.commit == patch.head
-        and review.author not in authors
-        and (allows(reviewers, review.who) if reviewers else settings.may_write(review.who))
-    ]
+    if names:
+        authors |= {names.follow(revision.author, revision.created_ns) for revision in patch.revisions}
+    latest = {}
+    for review in (one for one in patch.reviews if one.commit == patch.head):
+        author, who = review.author, review.who
+        if names:
+            author = names.follow(author, review.created_ns)
+            present = frozenset(names.follow(name, review.created_ns) for name in who.names)
+            who = who._replace(names=present, ids=frozenset(map(names.id_of, present)))
+        is_reviewer = allows(reviewers, who) if reviewers else settings.may_write(who)
+        if is_reviewer and authors.isdisjoint((author, review.author)) and not author.startswith(DELETED):
+            latest[author] = review
+    return list(latest.values())
 
 
 def unmet_requirements(
@@ -76,6 +89,7 @@ def unmet_requirements(
     rules: Sequence[RefRule],
     patch: TrackerItem | None,
     checks: Sequence[CheckResult],
+    names: FormerNames | None = None,
 ) -> list[str]:
     """Returns a phrase for each unmet requirement of `rules`. `patch` is the patch with that head, if any."""
     found, states = [], {check.name: check.state for check in checks}
@@ -83,7 +97,7 @@ def unmet_requirements(
         if rule.approvals and patch is None:
             found.append("it takes approved patches only: push to refs/for/<branch>")
         elif rule.approvals and patch is not None:
-            reviews = counting(settings, patch, rule.reviewers)
+            reviews = counting(settings, patch, rule.reviewers, names)
             found += [f"{one.author} requests changes" for one in reviews if one.verdict != APPROVE]
             if (count := sum(one.verdict == APPROVE for one in reviews)) < rule.approvals:
                 by = ", ".join(rule.reviewers) or "writers"

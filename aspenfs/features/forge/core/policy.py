@@ -16,6 +16,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Listed, decide
+from aspenfs.access.core.identity.former_names import FormerNames, OwnedName
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import REF_BYTES_MAX, printable_ref
 from aspenfs.features.forge.core.ports import ANONYMOUS, Principal
@@ -38,7 +39,7 @@ _READ, _UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
 
 
 def allows(people: Iterable[str], who: Principal) -> bool:
-    return not who.uid or not who.names.isdisjoint(people)
+    return not who.uid or any(map(who.is_called, people))
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +85,25 @@ class RepositorySettings:
     deleted: bool = False  # its objects are being removed
     is_branch_chosen: bool = False  # a user has named the default branch, so no push replaces it
     branch_adopted_ns: int = 0  # when a pushed branch became the default one
+    named_ns: int = 0  # the time at which the names of people were meant, for `FormerNames`
+
+    def with_people(self, change: Callable[[str], str]) -> "RepositorySettings":
+        """Returns the settings with `change` applied to each name in the roles and rules."""
+        roles: dict[str, Any] = {role: tuple(map(change, getattr(self, role))) for role in ROLES}
+        rules = tuple(
+            replace(rule, who=tuple(map(change, rule.who)), reviewers=tuple(map(change, rule.reviewers)))
+            for rule in self.rules
+        )
+        return replace(self, rules=rules, **roles)
+
+    def following(self, names: FormerNames) -> "RepositorySettings":
+        """Returns the settings with the present names of their people.
+
+        A deleted one stays listed, since a rule with an empty list would admit all writers.
+        """
+        if (latest_ns := names.latest_ns) == self.named_ns:
+            return self
+        return replace(self.with_people(lambda name: names.follow(name, self.named_ns)), named_ns=latest_ns)
 
     def decide(self, who: Principal, action: SecretsOperation) -> Decision:
         """Decides whether the user may fetch (READ) or push (UPDATE), by its policies and its role."""
@@ -152,8 +172,13 @@ class RepositorySettings:
 
 
 def pack_settings(settings: RepositorySettings) -> bytes:
-    """Encodes the settings as a msgpack map, for their row."""
-    value: bytes = msgpack.packb(asdict(settings))
+    """Encodes the settings as a msgpack map, for their row. An `OwnedName` is stored as NAME/ID."""
+    values = asdict(
+        settings.with_people(lambda one: f"{one}/{one.owner}" if isinstance(one, OwnedName) else one)
+    )
+    if not settings.named_ns:
+        del values["named_ns"]
+    value: bytes = msgpack.packb(values)
     return value
 
 
@@ -161,7 +186,8 @@ def read_settings(value: bytes) -> RepositorySettings:
     """Decodes a settings row, ignoring fields that a newer release has added."""
     known = _known(RepositorySettings, msgpack.unpackb(value, use_list=False))
     known["rules"] = tuple(RefRule(**_known(RefRule, rule)) for rule in known.get("rules", ()))
-    return RepositorySettings(**known)
+    settings = RepositorySettings(**known)
+    return settings.with_people(lambda one: OwnedName.of(*one.split("/", 1)) if "/" in one else one)
 
 
 def _known(kind: type[RepositorySettings | RefRule], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -174,10 +200,26 @@ _Reader = Callable[[str, Any], Any]
 
 
 def change_settings(settings: RepositorySettings, wanted: Mapping[str, Any]) -> RepositorySettings:
-    found = replace(settings, **_read_fields("", wanted, _SETTINGS))
+    """Returns the settings with the wanted fields. A name that stays in its list keeps its owner."""
+    changes = _read_fields("", wanted, _SETTINGS)
+    for role in changes.keys() & ROLES:
+        changes[role] = _with_owners(changes[role], getattr(settings, role))
+    if "rules" in changes:
+        ruling = [name for rule in settings.rules for name in (*rule.who, *rule.reviewers)]
+        changes["rules"] = tuple(
+            replace(rule, who=_with_owners(rule.who, ruling), reviewers=_with_owners(rule.reviewers, ruling))
+            for rule in changes["rules"]
+        )
+    found = replace(settings, **changes)
     if len(pack_settings(found)) > SETTINGS_BYTES_MAX:
         raise errors.InvalidArgument(f"the policy exceeds {SETTINGS_BYTES_MAX // KIB} KiB: name groups in it")
     return found
+
+
+def _with_owners(names: Iterable[str], former: Sequence[str]) -> tuple[str, ...]:
+    """Returns the entries of `former` for the names that it has. Of two alike, the plain one is the wider."""
+    entries = {one: one for one in former} | {one: one for one in former if not isinstance(one, OwnedName)}
+    return tuple(entries.get(name, name) for name in names)
 
 
 def read_rules(given: Any) -> tuple[RefRule, ...]:

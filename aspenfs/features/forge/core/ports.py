@@ -3,6 +3,7 @@
 from typing import NamedTuple, Protocol
 
 from aspenfs.access.core.decision import UNRESTRICTED, Subject
+from aspenfs.access.core.identity.former_names import FormerNames, OwnedName
 
 
 class ByteSource(Protocol):
@@ -35,6 +36,17 @@ class Principal(NamedTuple):
     person: str = ""  # the one of `names` that is its entity's
     signature: tuple[str, str] = ("", "")  # the name and the address that it has set for its commits
     subject: Subject = UNRESTRICTED
+    ids: frozenset[str] = frozenset()  # of its entity and its groups
+    former_names: FormerNames | None = None
+
+    def is_called(self, name: str) -> bool:
+        """Whether an entry of a list of people denotes the user."""
+        return name.owner in self.ids if isinstance(name, OwnedName) else name in self.names
+
+    def was(self, author: str, time_ns: int) -> bool:
+        """Whether the user is the one who was recorded as `author` at that time."""
+        present = self.former_names.follow(author, time_ns) if self.former_names else author
+        return present.owner in self.ids if isinstance(present, OwnedName) else present == self.name
 
     @property
     def name(self) -> str:

@@ -7,6 +7,8 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from aspenfs import errors
+from aspenfs.access.core.identity.former_names import FormerNames
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import policy_file, rows
 from aspenfs.features.forge.core.names import HEADS, check_ref, check_repository
@@ -63,7 +65,9 @@ class Forge:
         host: Callable[[], str],
         merger: Merger | None = None,
         snapshot: int = 0,
+        former_names: FormerNames | None = None,
     ) -> None:
+        self.former_names = former_names or FormerNames(IdentityIndex(store))
         self._merger = merger
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
         self._open: dict[bytes, Repository] = {}
@@ -72,7 +76,15 @@ class Forge:
 
     def as_of(self, old: Store, clock: Clock) -> "Forge":
         """Returns the repositories in `old`, which reads a snapshot of this store. Use them only to read."""
-        return Forge(old, self.chunks, clock, self._entropy, self.host, snapshot=old.revision)
+        return Forge(
+            old,
+            self.chunks,
+            clock,
+            self._entropy,
+            self.host,
+            snapshot=old.revision,
+            former_names=self.former_names,
+        )
 
     def apply(self, revision: int, events: Sequence[Event], origin: object = None) -> None:
         """Passes changes of the store on to the open repositories. It is registered as an observer of the
@@ -110,7 +122,9 @@ class Forge:
         if found is None:
             if self.store.get(rows.SETTINGS + identity) is None:
                 raise errors.Stale("the repository was deleted")
-            found = self._open[identity] = Repository(self.store, self.chunks, identity, self._snapshot)
+            found = self._open[identity] = Repository(
+                self.store, self.chunks, identity, self._snapshot, self.former_names
+            )
         return found
 
     def find(self, name: str) -> Repository:
@@ -157,7 +171,11 @@ class Forge:
         name = check_repository(name)
         is_chosen, head = "branch" in settings, _head(settings.pop("branch", DEFAULT_BRANCH))
         first = RepositorySettings(
-            name, writers=(who.name,), admins=(who.name,), created_ns=self.clock.time_ns()
+            name,
+            writers=(who.name,),
+            admins=(who.name,),
+            created_ns=self.clock.time_ns(),
+            named_ns=self.former_names.latest_ns,
         )
         wanted = change_settings(replace(first, is_branch_chosen=is_chosen), settings)
         await self.store.require_level(LEVEL)

@@ -10,6 +10,8 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from aspenfs import errors
+from aspenfs.access.core.identity.former_names import FormerNames
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.objects import LfsObjects
@@ -83,7 +85,15 @@ class Refs:
 class Repository:
     """One repository's refs, settings and objects. Its methods take object ids as 20 bytes, not in hex."""
 
-    def __init__(self, store: Store, chunks: RefcountedChunks, identity: bytes, snapshot: int = 0) -> None:
+    def __init__(
+        self,
+        store: Store,
+        chunks: RefcountedChunks,
+        identity: bytes,
+        snapshot: int = 0,
+        former_names: FormerNames | None = None,
+    ) -> None:
+        self.former_names = former_names or FormerNames(IdentityIndex(store))
         self.store, self.chunks, self.id = store, chunks, identity
         self.cache_key = identity, snapshot  # the revision of a snapshot, which has other objects
         self.refs = Refs(store, identity)
@@ -95,7 +105,7 @@ class Repository:
         for key, record in store.range(start, prefix_end(start)):
             self.packs[key[len(start) :]] = rows.read_storage_record(record.value)
         self.objects_version = store.revision  # packs, loose or LFS objects have come or gone
-        self._settings: tuple[int, RepositorySettings] | None = None
+        self._settings: tuple[tuple[int, int], RepositorySettings] | None = None
         self._indexes: OrderedDict[bytes, PackIndex] = OrderedDict()
 
     @property
@@ -104,8 +114,9 @@ class Repository:
         record = self.store.get(rows.SETTINGS + self.id)
         if record is None:
             raise errors.Stale("the repository was deleted")
-        if self._settings is None or self._settings[0] != record.mod_revision:
-            self._settings = record.mod_revision, read_settings(record.value)
+        revisions = record.mod_revision, self.former_names.index.revision
+        if self._settings is None or self._settings[0] != revisions:
+            self._settings = revisions, read_settings(record.value).following(self.former_names)
         return self._settings[1]
 
     def same_settings(self) -> Compare:

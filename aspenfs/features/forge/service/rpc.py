@@ -192,7 +192,7 @@ def describe_repository(service: ForgeService, repository: Repository) -> Mappin
     `list`.
     """
     settings, refs = asdict(repository.settings), repository.refs
-    del settings["is_branch_chosen"], settings["branch_adopted_ns"]
+    del settings["is_branch_chosen"], settings["branch_adopted_ns"], settings["named_ns"]
     head = refs.get(b"HEAD") or b""
     packs = [pack for pack in repository.packs.values() if not pack.retired_ns]
     mirror = mirrors.find(repository)

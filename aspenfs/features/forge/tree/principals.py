@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable
 from typing import Final
 
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
+from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.access.core.identity.index import IdentityIndex, generated_name
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.host.accounts import find_account
@@ -26,6 +27,7 @@ class PrincipalResolver:
     ) -> None:
         self._subjects = subjects
         self._now, self._host, self._identities = monotonic_ns, host, identities
+        self.former_names = FormerNames(identities) if identities else None
         self._known = Lru[Hashable, tuple[int, int, Principal]](USERS_MAX)
 
     def who(self, uid: int, gid: int | None = None) -> Principal:
@@ -75,7 +77,8 @@ class PrincipalResolver:
             return user._replace(names=frozenset())
         groups = index.group_names(entity, (name[1:] for name in user.names if name.startswith("@")))
         names, name = user.names | {f"@{group}" for group in groups}, index.name_of(entity).lower()
-        user = user._replace(signature=index.signature_of(entity))
+        ids = frozenset({entity, *(index.named("group", group) for group in groups)} - {""})
+        user = user._replace(signature=index.signature_of(entity), ids=ids, former_names=self.former_names)
         if not name or (user.is_named and name == generated_name("entity", entity)):
             return user._replace(names=names)
         if (namesake := find_account(name)) is not None and namesake.uid != user.uid:

@@ -249,7 +249,13 @@ async def _admitted(service: ForgeService, authorizer: Authorizer, accessor: str
         )
     own, person = await _holder(service, identity), identity.person
     policies = (POLICY_GROUP + policy for policy in (*identity.policies, *person.policies))
-    who = Principal(NO_UID, own.names.union(["*"], policies), host, accessor, own.person, own.signature)
+    who = own._replace(
+        uid=NO_UID,
+        names=own.names.union(["*"], policies),
+        host=host,
+        token=accessor,
+        former_names=service.people.former_names,
+    )
     return Visitor(service, who._replace(subject=authorizer.subject), authorizer)
 
 
@@ -259,8 +265,8 @@ async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:
     It has no names for a token without an owner.
     """
     person, nobody = identity.person, Principal(NO_UID, frozenset())
-    if person.is_linked:  # only an AppRole's name, which has a ':', is known to be no other person's
-        return service.people.of_entity(person.id, identity.entity if ":" in identity.entity else "")
+    if person.is_linked or person.is_named:
+        return service.people.of_entity(person.id)
     rule = await service.secrets.opened().users.named(identity.entity)
     # A role that allows the alias "ann" also allows "Ann", which must not be a second person.
     name = identity.entity.lower() if rule is None else rule.name

@@ -195,9 +195,9 @@ def test_an_approle_keeps_its_name_and_failed_logins_are_limited():
         await at.write("identity/entity/name/approle:ci", policies="a")
         assert logins[0]["entity_id"] == "approle:ci"
         assert [await at.readable(auth) for auth in logins] == [["a"], []]
-        for auth in logins:
-            assert await at.readable(auth, ["approle:ci/approle:ci"])
-            assert (await at.principal(auth)).name == "approle:ci"
+        for auth, is_first in zip(logins, (True, False), strict=True):
+            assert bool(await at.readable(auth, ["approle:ci/approle:ci"])) == is_first
+            assert ("approle:ci" in (await at.principal(auth)).names) == is_first
         revision = at.store.revision
         for kind in [errors.InvalidArgument] * BURST + [errors.Overloaded]:
             with pytest.raises(kind):

@@ -70,7 +70,7 @@ def test_user_logs_in_with_the_current_password_and_renews_while_unchanged(quick
         await secrets("update", f"{USERS}/ann", {"bound_cidrs": "10.0.0.0/8"})
         assert not await login(secrets, "new")
         await secrets("delete", f"{USERS}/ann")
-        with pytest.raises(errors.InvalidArgument, match="deleted"):
+        with pytest.raises(errors.AccessDenied, match="deleted"):
             await secrets("update", "auth/token/renew-self", token=auth["client_token"])
         for path, data in ("ann", {}), ("ann/password", {"password": "x"}), ("bo", {"password": "x" * 1025}):
             with pytest.raises(errors.InvalidArgument):

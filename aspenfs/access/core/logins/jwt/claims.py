@@ -62,8 +62,7 @@ def admit(name: str, role: JwtRole, claims: JSON) -> Login:
         values = as_list(_find(claims, claim))
         if not any(_matches(one, value, is_glob) for one in as_list(allowed) for value in values):
             raise LoginRefusal(f"the claim {claim} is missing, or does not match the role's bound_claims")
-    user = _find(claims, role.user_claim) if role.user_claim_json_pointer else claims.get(role.user_claim)
-    if not isinstance(user, str) or not user or not user.isprintable():
+    if not (user := user_of(role, claims)):
         raise LoginRefusal(f"the user claim {role.user_claim} is missing, or is no printable text")
     metadata = {**_metadata(role, claims), "role": name}
     return Login(
@@ -77,11 +76,23 @@ def admit(name: str, role: JwtRole, claims: JSON) -> Login:
     )
 
 
+def user_of(role: JwtRole, claims: JSON) -> str:
+    """Returns the value of the role's user claim, or "" if it is unusable."""
+    user = _find(claims, role.user_claim) if role.user_claim_json_pointer else claims.get(role.user_claim)
+    return user if isinstance(user, str) and user.isprintable() else ""
+
+
+def groups_of(role: JwtRole, claims: JSON) -> Sequence[str]:
+    """Returns the usable names in the role's groups claim, which may be missing."""
+    groups = as_list(_find(claims, role.groups_claim)) if role.groups_claim else []
+    return sorted({group for group in groups if isinstance(group, str) and group and group.isprintable()})
+
+
 def _groups(role: JwtRole, claims: JSON) -> Sequence[str]:
     groups = as_list(_find(claims, role.groups_claim)) if role.groups_claim else []
     if not all(isinstance(group, str) for group in groups):
         raise LoginRefusal(f"the groups claim {role.groups_claim} is missing, or is no list of texts")
-    return sorted({group for group in groups if group and group.isprintable()})
+    return groups_of(role, claims)
 
 
 def _metadata(role: JwtRole, claims: JSON) -> Mapping[str, str]:

@@ -22,7 +22,7 @@ _TEXTS: Final = (
     "oidc_discovery_url proxy_url"
 )
 FIELDS: Final = Fields(
-    f"{_TEXTS} jwt_supported_algs jwt_validation_pubkeys",
+    f"{_TEXTS} groups_ttl jwt_supported_algs jwt_validation_pubkeys",
     jwks_pairs=Fields("jwks_url jwks_ca_pem"),
     namespace_in_state=(True, False),  # there are no namespaces, so neither value adds one
     oidc_response_mode="query",
@@ -41,7 +41,7 @@ _FIXED: Final[JSON] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class JwtConfig:
-    """A stored configuration. The fields have Vault's names; `proxy_url` is our own."""
+    """A stored configuration. The fields have Vault's names; `proxy_url` and `groups_ttl` are our own."""
 
     bound_issuer: str
     default_role: str
@@ -55,6 +55,7 @@ class JwtConfig:
     oidc_discovery_ca_pem: str
     oidc_discovery_url: str
     proxy_url: str = ""
+    groups_ttl: int = 0  # seconds
 
     @property
     def issuer(self) -> str:
@@ -70,6 +71,8 @@ class JwtConfig:
     def shown(self) -> JSON:
         shown = {**asdict(self), **_FIXED}
         del shown["oidc_client_secret"]
+        if not self.groups_ttl:
+            del shown["groups_ttl"]
         if shown.pop("proxy_url"):  # it may have a password
             shown["proxy_url"] = f"http://{parse_url(self.proxy_url).authority}"
         return shown
@@ -83,6 +86,7 @@ def parse(data: JSON) -> JwtConfig:
     config = JwtConfig(
         **{name: fields.text(data, name, "").strip() for name in _TEXTS.split()},
         jwks_pairs=[{name: fields.text(p, name, "") for name in ("jwks_url", "jwks_ca_pem")} for p in pairs],
+        groups_ttl=fields.duration_s(data, "groups_ttl"),
         jwt_supported_algs=fields.texts(data, "jwt_supported_algs"),
         jwt_validation_pubkeys=fields.texts(data, "jwt_validation_pubkeys"),
     )

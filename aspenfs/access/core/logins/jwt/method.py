@@ -2,7 +2,7 @@
 
 import json
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Final
 
 from aspenfs import errors
@@ -31,6 +31,7 @@ from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.state_machine.levels import ISSUER_PROXY
 from aspenfs.state_machine.retry import Retry
 
+GROUPS_TTL: Final = 5  # the feature level
 _CONFIG: Final = "config"
 _ROLES: Final = "role/"
 _A_ROLE: Final = "auth/jwt/role/{name}"
@@ -87,7 +88,16 @@ class JwtMethod:
         if role is None or role.role_type != "jwt":
             raise LoginRefusal("the role does not exist, or its role_type is not jwt")
         claims.check_token(role, found, issuer.config.issuer, self._context.clock.time_ns() / 1e9)
-        return claims.admit(name, role, found)
+        return await self._admit(name, role, found)
+
+    async def _admit(self, name: str, role: JwtRole, found: JSON) -> Login:
+        """Returns the login of a valid token. The groups that it lacks end first, since it may be refused."""
+        if self._context.events and role.groups_claim and (user := claims.user_of(role, found)):
+            await self._context.events.claimed(self._context.mount(), user, claims.groups_of(role, found))
+        return replace(claims.admit(name, role, found), groups_ttl_s=await self.groups_ttl_s())
+
+    async def groups_ttl_s(self) -> int:
+        return (await self._issuer()).config.groups_ttl if self._storage.stat(_CONFIG) else 0
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
         role = await self._role(token.login["role"])
@@ -120,17 +130,18 @@ class JwtMethod:
         role = await self._role(begun.role)
         if role is None or not oidc.allows_redirect(role, begun.redirect_uri):
             raise LoginRefusal("the role is gone, or no longer allows this login")
-        login = claims.admit(begun.role, role, await self._flow.redeem(issuer, role, begun, code))
+        login = await self._admit(begun.role, role, await self._flow.redeem(issuer, role, begun, code))
         await self._flow.finish(begun)
         return login
 
     async def _configure(self, data: JSON) -> SecretsResponse:
         issuer = Issuer(self._context, config.parse(data))
         stored = asdict(issuer.config)
-        if not issuer.config.proxy_url:
-            del stored["proxy_url"]  # older releases cannot read a row that has it
-        elif self._context.require_level:
-            await self._context.require_level(ISSUER_PROXY)
+        for name, level in (("proxy_url", ISSUER_PROXY), ("groups_ttl", GROUPS_TTL)):
+            if not stored[name]:
+                del stored[name]  # older releases cannot read a row that has it
+            elif self._context.require_level:
+                await self._context.require_level(level)
         await issuer.check()
         await self._flow.prepare()
         revision = await self._storage.commit({_CONFIG: json.dumps(stored).encode()})

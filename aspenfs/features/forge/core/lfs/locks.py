@@ -84,7 +84,7 @@ async def unlock(repository: Repository, identity: str, who: Principal, *, force
 
 
 def is_held_by(held: LfsLock, who: Principal) -> bool:
-    return who.is_named and held.owner == who.name
+    return who.is_named and who.was(held.owner, held.locked_ns)
 
 
 def of_path(repository: Repository, path: str) -> LfsLock | None:

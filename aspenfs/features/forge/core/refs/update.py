@@ -333,8 +333,9 @@ class _Attempt:
             checked = merging.head if merging else commit
             checks = read_checks(self._repository, checked)
             self._plan.compares.append(unchanged(ledger.store, checks_key(self._repository, checked)))
-            patches.sort(key=lambda patch: len(unmet_requirements(settings, rules, patch, checks)))
-            if reasons := unmet_requirements(settings, rules, patches[0] if patches else None, checks):
+            names = self._repository.former_names
+            patches.sort(key=lambda patch: len(unmet_requirements(settings, rules, patch, checks, names)))
+            if reasons := unmet_requirements(settings, rules, patches[0] if patches else None, checks, names):
                 raise self._refusal(change, "; ".join(reasons))
         if patches:
             self.patches.append(_plan_merged(ledger, self._plan, patches[0], commit, self._who, self._now_ns))

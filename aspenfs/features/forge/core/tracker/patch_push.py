@@ -147,7 +147,9 @@ class PatchPush:
                 details = {"revision": str(revision.number), "commit": commit}
                 events.append(ItemEvent("revised", author, now_ns, details))
         if events:
-            if item.author != author and not repository.settings.may_write(self._who):
+            if not self._who.was(item.author, item.created_ns) and not repository.settings.may_write(
+                self._who
+            ):
                 raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
             self._issues.write(plan, former, item, events, body)
         action = "opened" if former is None else "updated" if events else "unchanged"
@@ -184,7 +186,7 @@ class PatchPush:
         if not explicit and ledger.marked(self._ref, limit=1):
             for commit in await commits_between(self._repository, base, self._commit, SEARCHED_COMMITS_MAX):
                 for item in map(ledger.item, ledger.marked(self._ref, head_mark(commit.decode()))):
-                    if item.author == self._who.name:
+                    if self._who.was(item.author, item.created_ns):
                         return item
         return None
 
@@ -198,7 +200,7 @@ class PatchPush:
         plan.compares.append(unchanged(issues.store, rows.REF + self._repository.id + ref))
         found = [one for one in map(issues.item, issues.following(self._source)) if one.ref == self._ref]
         same = map(issues.item, issues.marked(self._ref, head_mark(self._commit.decode())))
-        found += [one for one in same if one.author == self._who.name and not one.source]
+        found += [one for one in same if self._who.was(one.author, one.created_ns) and not one.source]
         return found[0] if found else None
 
     def _named(self, number: str) -> TrackerItem:

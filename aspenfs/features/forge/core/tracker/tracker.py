@@ -87,7 +87,7 @@ class Tracker(IssueStore):
         """
         settings = self.repository.settings
         above = settings.may_write if isinstance(entry, TrackerItem) else settings.may_administer
-        return settings.may_comment(who) and (entry.author == who.name or above(who))
+        return settings.may_comment(who) and (who.was(entry.author, entry.created_ns) or above(who))
 
     async def _commit(
         self, who: Principal, build: Callable[[TxnBuilder], object], *, named: bool = True
@@ -342,7 +342,7 @@ class Tracker(IssueStore):
 
     def may_resolve(self, patch: TrackerItem, thread: ReviewThread, who: Principal) -> bool:
         """Returns whether the user may resolve and reopen a thread: its author, the patch's, and writers."""
-        is_own = thread.author == who.name and self.repository.settings.may_comment(who)
+        is_own = who.was(thread.author, thread.created_ns) and self.repository.settings.may_comment(who)
         return is_own or self.may_edit(patch, who)
 
     async def set_thread_state(
@@ -377,7 +377,7 @@ class Tracker(IssueStore):
             former = self._open_patch(number, None if verdict == items.WITHDRAW else commit)
             commit = former.head  # a later attempt must not approve a later revision
             event = self._event("reviewed", who, verdict=verdict, commit=commit)
-            reviews = [one for one in former.reviews if one.author != who.name]
+            reviews = [one for one in former.reviews if not who.was(one.author, one.created_ns)]
             if verdict != items.WITHDRAW:
                 if len(reviews) >= REVIEWS_MAX:
                     reviews = [one for one in reviews if one.commit == commit]
@@ -401,7 +401,8 @@ class Tracker(IssueStore):
         """
         settings = self.repository.settings
         groups = [rule.reviewers for rule in rules_of(self.repository, settings, patch.ref) if rule.approvals]
-        found = {review for group in groups or [()] for review in counting(settings, patch, group)}
+        names = self.repository.former_names
+        found = {review for group in groups or [()] for review in counting(settings, patch, group, names)}
         return [review for review in patch.reviews if review in found]
 
     def checks(self, commit: str) -> list[CheckResult]:
@@ -450,7 +451,9 @@ class Tracker(IssueStore):
             return [f"the branch {patch.branch} does not exist"]
         settings = self.repository.settings
         rules = rules_of(self.repository, settings, patch.ref)
-        return unmet_requirements(settings, rules, patch, self.checks(patch.head))
+        return unmet_requirements(
+            settings, rules, patch, self.checks(patch.head), self.repository.former_names
+        )
 
     def may_merge(self, patch: TrackerItem, who: Principal) -> bool:
         """Returns whether the user may change the patch's target branch, regardless of approvals

@@ -144,7 +144,8 @@ class _Transfer:
         found, lines, who = lfs.list_locks(given, self._repository), [], visitor.who
         for lock in found["locks"]:
             fields = _fields(lock)
-            identity, is_own = fields.pop("id"), who.is_named and fields["ownername"] == who.name
+            held = locks.of_id(self._repository, identity := fields.pop("id"))
+            is_own = held is not None and locks.is_held_by(held, who)
             lines += [f"lock {identity}", *(f"{name} {identity} {value}" for name, value in fields.items())]
             lines.append(f"owner {identity} {'ours' if is_own else 'theirs'}")
         return _message(200, {"next-cursor": found["next_cursor"]} if "next_cursor" in found else {}, lines)

@@ -1,0 +1,81 @@
+"""Finds the owner of a stored name after renames, merges and deletions (docs/dev/design/identity.md).
+
+Whatever stores a name also stores a time. The name denotes the first entity or group that has given it up
+since then, or else whoever has it now. So one commit moves all rights of an owner, also those in snapshots
+and batch tokens, which nothing could rewrite. The rows are in clear, like all of `index.py`.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from aspenfs.access.core.identity.index import IdentityIndex, segment
+
+FORMER_NAMES: Final = 5  # the feature level
+DELETED: Final = "deleted:"  # before the name of a deleted owner; no caller has such a name
+ALIAS: Final = "alias/"  # before another name by which tokens have denoted a deleted entity
+_NAME_BYTES_MAX: Final = 256  # more than any name that is given up
+_LISTABLE: Final = re.compile(r"[^ ,]{1,99}")  # what a list of people accepts
+
+
+class OwnedName(str):
+    """The present name of the entity or group with the id `owner`. It stands for no namesake on a host."""
+
+    owner: str
+
+    @classmethod
+    def of(cls, name: str, owner: str) -> "OwnedName":
+        made = cls(name)
+        made.owner = owner
+        return made
+
+
+class FormerOwner(NamedTuple):
+    id: str
+    until_ns: int
+
+
+class FormerNames:
+    """The names that were given up: an entity's in lower case, and a group's after an `@`."""
+
+    def __init__(self, index: IdentityIndex) -> None:
+        self.index = index
+
+    @property
+    def latest_ns(self) -> int:
+        """The time to store with a name: when the last one was given up, or 0. It needs no clock to agree."""
+        return int(self.index.one("former-latest") or 0)
+
+    def owner(self, name: str, since_ns: int) -> FormerOwner | None:
+        """Returns the first owner that has given `name` up after `since_ns`."""
+        if len(name.encode(errors="replace")) > _NAME_BYTES_MAX:
+            return None
+        until = next((one for one in self.index.below("former", name) if int(one) > since_ns), "")
+        return FormerOwner(self.index.one("former", name, until), int(until)) if until else None
+
+    def follow(self, name: str, since_ns: int) -> str:
+        """Returns what a name of that time has become: itself, an `OwnedName`, or one after `DELETED`."""
+        if isinstance(name, OwnedName):
+            owner = name.owner
+        elif former := self.owner(name, since_ns):
+            owner = former.id
+        else:
+            return name
+        owner = self.index.one("merged", owner) or owner
+        if not (present := self.index.name_of(owner)):
+            return (DELETED + name)[:99]
+        if name.startswith("@"):
+            return OwnedName.of(f"@{present}" if _LISTABLE.fullmatch(present) else f"@group:{owner}", owner)
+        return OwnedName.of(present.lower() if _LISTABLE.fullmatch(present) else f"entity:{owner}", owner)
+
+    def id_of(self, name: str) -> str:
+        """Returns the id of the entity or group that a result of `follow` denotes, or ""."""
+        if isinstance(name, OwnedName):
+            return name.owner
+        return self.index.named("group" if name.startswith("@") else "entity", name.removeprefix("@"))
+
+
+def rows_giving_up(names: Iterable[str], owner: str, latest_ns: int, time_ns: int) -> dict[str, bytes | None]:
+    """Returns the changes by which `owner` gives names up at `time_ns`, which must be after `latest_ns`."""
+    rows = [f"former/{segment(name)}/{time_ns:020d}/{segment(owner)}" for name in names]
+    return {f"former-latest/{latest_ns}": None, **dict.fromkeys((*rows, f"former-latest/{time_ns}"), b"")}
