@@ -9,13 +9,14 @@ import trio
 
 from aspenfs.cluster.consensus.clock_watch import ClockWatch
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
-from aspenfs.cluster.members.manager import MemberManager
-from aspenfs.cluster.members.overview import WAS_REMOVED, name_of
+from aspenfs.cluster.members.manager import MemberManager, key_of
+from aspenfs.cluster.members.overview import WAS_REMOVED, is_removal_final, name_of
 from aspenfs.cluster.members.peer_service import DeferredPeers, PeerService
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.members.roles import Roles
 from aspenfs.cluster.members.upgrades import LevelUpgrader
 from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.peers.certificate_manager import read_row
 from aspenfs.cluster.rpc import ClusterControl
 from aspenfs.cluster.store.checkpoints import Checkpoints
 from aspenfs.cluster.store.divergence import DivergenceDetector
@@ -158,6 +159,20 @@ class ClusterParts:
 
     def was_removed(self) -> bool:
         return WAS_REMOVED in self.describe().problems
+
+    def is_removal_final(self) -> bool:
+        table = self.members.table()
+        own = table.get(self._store.node_id)
+        return own is not None and is_removal_final(own, self.peering.network, table)
+
+    def removed_since_ca(self) -> list[str]:
+        """Returns the names of removed members whose disks may have the key of a CA that is still trusted."""
+        found = read_row(self._store)
+        rotated_at = found[1] if found is not None and len(found[0].certificates) == 1 else 0
+        rows = ((member, self._store.get(key_of(node))) for node, member in self.members.table().items())
+        return [
+            one.name for one, row in rows if one.state == "removed" and row and row.mod_revision > rotated_at
+        ]
 
     def acl_problems(self) -> list[ClusterProblem]:
         problem = self.acl.problem(partial(name_of, self.members, self._store.node_id))

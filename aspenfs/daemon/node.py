@@ -214,6 +214,8 @@ class Node:
                 cluster=f"{options.name}/{store.identity.cluster_id.hex()}",
                 release=installed.release(),
                 view=cluster.view,
+                is_removed=cluster.is_removal_final,
+                removed_since_ca=cluster.removed_since_ca,
                 users=mount_view(options),
             ),
             filesystem,

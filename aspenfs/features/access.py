@@ -45,11 +45,12 @@ def _make(resources: Resources) -> AccessCore:
     from aspenfs.host.system import SystemEntropy
 
     def members(seal: Seal) -> ClusterUnseal | None:
-        return ClusterUnseal(seal, resources.peers, others) if resources.peers is not None else None
+        peers = resources.peers
+        return None if peers is None else ClusterUnseal(seal, peers, others, resources.removed_since_ca)
 
     def others() -> Mapping[int, str]:
-        own = resources.store.node_id
-        return {node: name for node, name in resources.node_names().items() if node != own}
+        present = resources.view().members.keys() - {resources.store.node_id}
+        return {node: name for node, name in resources.node_names().items() if node in present}
 
     assert resources.filesystem is not None
     trail = AuditTrail(resources.directory / DIRECTORY, resources.clock, TrailHeads(resources.store))
@@ -163,6 +164,7 @@ async def _run(resources: Resources, core: AccessCore) -> None:
     from aspenfs.access.core.maintenance import SecretsMaintenance
     from aspenfs.access.service import rechecks
     from aspenfs.access.service.audit.copies import copy_records
+    from aspenfs.access.service.keyholder.seal_watch import follow_root_key, seal_when_removed
     from aspenfs.host.periodic import repeat
 
     async def publish_denials() -> None:
@@ -173,6 +175,8 @@ async def _run(resources: Resources, core: AccessCore) -> None:
     log = logging.getLogger(__name__)
     maintenance = SecretsMaintenance(core)
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(seal_when_removed, core, resources.is_removed)
+        nursery.start_soon(follow_root_key, core, resources.options.get("unseal"))
         nursery.start_soon(_trail(core).run)
         nursery.start_soon(rechecks.run, core)
         nursery.start_soon(repeat, _DENIALS_S, publish_denials)

@@ -65,6 +65,8 @@ class Resources:
     # Leader and members, as this node sees them.
     view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {})
     users: MountView | None = None  # None: other users get no socket
+    is_removed: Callable[[], bool] = bool  # whether the cluster has removed this node
+    removed_since_ca: Callable[[], Sequence[str]] = tuple  # former members that may have the CA's key
     options: Mapping[str, Any] = field(default_factory=dict)  # the values of `Feature.options`, by name
 
     def with_released_options(self) -> "Resources":

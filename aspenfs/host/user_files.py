@@ -60,6 +60,16 @@ def decode(data: bytes, name: str) -> str:
         ) from None
 
 
+def sync(file: Path) -> None:
+    """Makes a file and its name durable. Raises OSError."""
+    for path in (file, os.path.dirname(os.path.realpath(file))):
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
 def output_descriptor(name: str) -> int | None:
     """Returns the descriptor that an output such as -, /dev/stdout or /dev/fd/3 means, or None for a file."""
     if name == "-":

@@ -40,6 +40,7 @@ IROH: Final = 4  # members with addresses of Iroh, at which older releases could
 FINGERPRINTS: Final = 5  # a publish names its caller, which an older leader would refuse
 TIMED_DEDUP: Final = 5  # a client's last result stays for an hour, where older releases would drop it
 SHARED_VALUES: Final = 5  # an old version in the history may leave out a value that its successor has
+ROOT_REPLACEMENT: Final = 5  # older releases would seal themselves, and keep the key of batch tokens
 ISSUER_PROXY: Final = 5  # a JWT mount may name a proxy, and older releases could not read its configuration
 
 KNOWN: Final = 5  # the highest level that this release supports

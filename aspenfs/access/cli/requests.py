@@ -13,7 +13,7 @@ from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
 from aspenfs.host.paths import ADDRESS_VARIABLE, logins_file
 
-_OF_THIS_HOST: Final = ("init", "unseal", "seal", "rekey", "status", "guard")
+_OF_THIS_HOST: Final = ("init", "unseal", "seal", "rekey", "replace-root", "status", "guard")
 
 
 def ask(

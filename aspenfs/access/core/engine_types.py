@@ -24,6 +24,14 @@ class EngineContext(NamedTuple):
     tuned: Callable[[], Tuning]
 
 
+class ExposedRows(NamedTuple):
+    """Rows that are of use to a thief: the start of their names, what they hold, and what to do about it."""
+
+    prefix: str
+    kind: str
+    advice: str
+
+
 class EngineType(NamedTuple):
     make: Callable[[EngineContext], SecretsEngine]
     level: int = FIRST  # the feature level that a new mount needs
@@ -33,6 +41,7 @@ class EngineType(NamedTuple):
     # For a type with options: these return what to store for a new mount, and after a tune request.
     settle: Callable[[Store, str, Options], Awaitable[tuple[str, Options]]] | None = None
     tune: Callable[[EngineMount, Options], Options] | None = None
+    exposed: Sequence[ExposedRows] = ()
 
 
 class SpecialPaths(SecretsEngine):

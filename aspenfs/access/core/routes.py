@@ -136,6 +136,10 @@ ROUTES: Final = RouteTable(
     ApiRoute("sys/openers", read=NONE, list=NONE, sudo=True),
     ApiRoute("sys/openers/{name*}", update=Fields("recipient"), delete=NONE, sudo=True),
     ApiRoute("sys/rekey/backup", read=NONE, delete=NONE),
+    ApiRoute("sys/root-key", read=NONE, sudo=True),
+    ApiRoute("sys/root-key/exposed", read=Fields("after"), sudo=True),
+    ApiRoute("sys/root-key/replace", update=Fields("keys new_keys check openers"), sudo=True),
+    ApiRoute("sys/root-key/shares", update=Fields("secret_shares secret_threshold"), sudo=True),
     ApiRoute("sys/rotate", update=NONE, sudo=True),
     ApiRoute("sys/seal", update=NONE, sudo=True),
     # the audit trail

@@ -163,7 +163,12 @@ def _was_removed(own: Member | None, role: str, network: PeerNetwork | None, oth
     """
     if own is None:
         return False
-    if own.state != "joining" and role == "none":
+    return (own.state != "joining" and role == "none") or is_removal_final(own, network, others)
+
+
+def is_removal_final(own: Member, network: PeerNetwork | None, others: Iterable[int]) -> bool:
+    """Whether this node's row says "removed", in its own state or in that of a peer. That is never undone."""
+    if own.state == "removed":
         return True
     found = (network.peer_error(node) for node in others) if network is not None else ()
     return any(error is not None and (error.code, error.refused) == (REMOVED, own.node) for error in found)

@@ -1,12 +1,13 @@
 """Unseals all members at once, by forwarding each key share from one node to the other nodes.
 
-    secrets.unseal   map {key: share}   ->   map, as sys/seal-status
+    secrets.unseal             map {key: share}   ->   map, as sys/seal-status
+    secrets.unseal.recipient   nil                ->   the age recipient for the next root key
 
 Each node combines the shares itself, so no root key is ever sent. The shares travel over the cluster's TLS
 connections.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
@@ -14,15 +15,24 @@ from aspenfs.access.core.seal.state import Seal
 from aspenfs.seams import PeerRequests
 
 KIND: Final = "secrets.unseal"
+RECIPIENT: Final = "secrets.unseal.recipient"
 _ANSWER_S: Final = 10.0
 
 
 class ClusterUnseal:
     """Sends key shares to the other members and receives theirs. `names` returns their names by node id."""
 
-    def __init__(self, seal: Seal, peers: PeerRequests, names: Callable[[], Mapping[int, str]]) -> None:
-        self._seal, self._peers, self._names = seal, peers, names
+    def __init__(
+        self,
+        seal: Seal,
+        peers: PeerRequests,
+        names: Callable[[], Mapping[int, str]],
+        removed_since_ca: Callable[[], Sequence[str]] = tuple,
+    ) -> None:
+        self.removed_since_ca = removed_since_ca  # these could pose as a member
+        self._seal, self._peers, self.names = seal, peers, names
         peers.handle(KIND, self._answer)
+        peers.handle(RECIPIENT, lambda sender, body: seal.recipient())
 
     async def _answer(self, sender: Any, body: Any) -> Mapping[str, Any]:
         if not isinstance(body, dict) or not isinstance(body.get("key"), bytes):
@@ -36,10 +46,22 @@ class ClusterUnseal:
         name.
         """
         found: dict[str, Mapping[str, Any]] = {}
-        for node, name in sorted(self._names().items()):
+        for node, name in sorted(self.names().items()):
             try:
                 status = await self._peers.request(node, KIND, {"key": share}, timeout_s=_ANSWER_S)
                 found[name] = {"sealed": status["sealed"], "progress": status["progress"], "cause": ""}
             except errors.AspenError as error:
                 found[name] = {"sealed": True, "progress": 0, "cause": str(error)}
         return found
+
+    async def recipients(self) -> tuple[Sequence[str], Mapping[str, str]]:
+        """Returns the recipients of the other unsealed members, and by name why the rest gave none."""
+        found, missed = [], {}
+        for node, name in sorted(self.names().items()):
+            try:
+                found.append(str(await self._peers.request(node, RECIPIENT, None, timeout_s=_ANSWER_S)))
+            except errors.Sealed:
+                missed[name] = "it is sealed"
+            except errors.AspenError as cause:
+                missed[name] = str(cause)
+        return found, missed

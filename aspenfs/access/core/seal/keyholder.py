@@ -8,7 +8,9 @@ swapped nor dumped. Only encrypted bytes, shares and the keys of single rows go 
 the keyring never reach the daemon in clear. The caller stores the encrypted forms in the replicated state.
 """
 
-from collections.abc import Sequence
+import hmac
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
@@ -18,11 +20,13 @@ from aspenfs import errors
 from aspenfs.access.core.seal.keyring import KEY_BYTES, Derivation, Keyring, check_shares
 from aspenfs.crypto.age import file as age
 from aspenfs.crypto.age.keys import read_identities, read_recipients
+from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.crypto.shamir import combine, split
 from aspenfs.seams import Entropy
 
 _NONCE_BYTES: Final = 12
 _ROOT_AAD: Final = b"aspenfs secrets root key 1"
+_CHECK_INFO: Final = b"aspenfs secrets new shares 1\0"
 
 
 class GeneratedKeys(NamedTuple):
@@ -42,6 +46,7 @@ class KeyHolder:
         self._entropy = entropy
         self._root: bytes | None = None
         self._keyring: Keyring | None = None
+        self._identity = b""  # the secret of `recipient`
         self._offered: dict[bytes, None] = {}
         self._proving: dict[str, dict[bytes, None]] = {}
 
@@ -83,14 +88,65 @@ class KeyHolder:
         """Seals the root key with a new unseal key, and splits that into shares. The old shares do not open
         the result.
         """
+        return self._sealed_by(*self._unseal_key(shares, threshold))
+
+    def _unseal_key(self, shares: int, threshold: int) -> tuple[bytes, Sequence[bytes]]:
         check_shares(shares, threshold)
         key = self._entropy.random_bytes(KEY_BYTES)
-        return self._sealed_by(key, [key] if shares == 1 else split(key, shares, threshold, self._entropy))
+        return key, [key] if shares == 1 else split(key, shares, threshold, self._entropy)
 
     def _sealed_by(self, key: bytes, parts: Sequence[bytes]) -> GeneratedKeys:
         (root, keyring), nonce = self._open(), self._entropy.random_bytes(_NONCE_BYTES)
         sealed = nonce + AESGCM(key).encrypt(nonce, root, _ROOT_AAD)
         return GeneratedKeys(parts, sealed, keyring.seal(root, self._entropy))
+
+    # --- replacing the root key ---
+
+    def next_shares(self, shares: int, threshold: int, former: bytes) -> tuple[Sequence[bytes], bytes]:
+        """Returns new shares and their check. They can only succeed the set whose `root` is `former`."""
+        key, parts = self._unseal_key(shares, threshold)
+        return parts, _check(key, shares, threshold, former)
+
+    def recipient(self) -> str:
+        """Returns the age recipient at which this holder gets the next root key. Its identity is never
+        stored, and is discarded after that use.
+        """
+        self._open()
+        self._identity = self._identity or self._entropy.random_bytes(KEY_BYTES)
+        return str(X25519Identity(self._identity).recipient)
+
+    def replaced(
+        self,
+        shares: Sequence[bytes],
+        check: bytes,
+        former: bytes,
+        openers: Mapping[str, str],
+        members: Sequence[str],
+    ) -> tuple[GeneratedKeys, Mapping[str, bytes], bytes]:
+        """Generates a root key and a term. Returns the keys as `shares` seal them, the root key for each of
+        the `openers`, and the root key for this holder and `members`. It takes effect by `load`.
+
+        Raises InvalidArgument unless `shares` and `check` are all that `next_shares` returned for `former`.
+        """
+        (root, keyring), new = self._open(), KeyHolder(self._entropy)
+        new._root, new._keyring = self._entropy.random_bytes(KEY_BYTES), keyring.rotated(self._entropy)
+        keys = new._sealed_by(_verified_key(shares, check, former), [])
+        # Anybody can encrypt for a recipient. The inner layer shows that the sender was unsealed.
+        inner = new._sealed_by(root, []).root
+        recipients = read_recipients(",".join([self.recipient(), *members]))
+        for_members = b"".join(age.encrypt([inner], recipients, self._entropy))
+        return keys, {name: new.wrap_root(recipient) for name, recipient in openers.items()}, for_members
+
+    def _follow(self, root: bytes, keyring: bytes, for_members: bytes) -> None:
+        """Unseals with `root`, or else with its successor in `for_members`. Raises AccessDenied."""
+        try:
+            self.open_root(root, keyring)
+        except errors.AccessDenied:
+            if not self._identity or not for_members:
+                raise
+            inner = b"".join(age.decrypt([for_members], [X25519Identity(self._identity)]))
+            self.open_root(_decrypt_root([root], inner), keyring)
+            self._identity = b""
 
     # --- opening ---
 
@@ -166,17 +222,17 @@ class KeyHolder:
         self._root = self._keyring = None
         self._offered.clear()
         self._proving.clear()
+        self._identity = b""
 
     # --- the keyring ---
 
     def terms(self) -> Sequence[int]:
         return self._open()[1].terms
 
-    def load(self, keyring: bytes) -> int:
-        """Replaces the keyring with a sealed one from the store. Returns its current term."""
-        root, _ = self._open()
-        self._keyring = Keyring.open(keyring, root)
-        return self._keyring.term
+    def load(self, keyring: bytes, for_members: bytes = b"") -> int:
+        """Loads a sealed keyring from the store, and the root key if that was replaced. Returns the term."""
+        self._follow(self._open()[0], keyring, for_members)
+        return self.term
 
     def rotated(self) -> bytes:
         """Returns the sealed keyring with a new term added. It takes effect by `load`, after it is
@@ -207,12 +263,36 @@ class KeyHolder:
         return [opened.row_key(term, salt) if term in terms else None for term, salt in wanted]
 
 
+def _combined(shares: Sequence[bytes]) -> bytes:
+    return shares[0] if len(shares) == 1 else combine(shares)
+
+
+def _check(key: bytes, shares: int, threshold: int, former: bytes) -> bytes:
+    counts = bytes([shares, threshold])
+    return counts + hmac.digest(key, _CHECK_INFO + counts + former, "sha256")
+
+
+def _verified_key(shares: Sequence[bytes], check: bytes, former: bytes) -> bytes:
+    """Returns the key of new shares. Each share is tried, since any of them may be needed one day."""
+    with suppress(ValueError, errors.InvalidArgument):
+        count, threshold = check[:2]
+        check_shares(count, threshold)
+        if len(shares) == len(set(shares)) == count:
+            starts = (*range(0, count - threshold, threshold), count - threshold)
+            (key,) = {_combined(shares[start : start + threshold]) for start in starts}
+            if len(key) == KEY_BYTES and hmac.compare_digest(check, _check(key, count, threshold, former)):
+                return key
+    raise errors.InvalidArgument(
+        "the new shares are incomplete, altered, or older than the current ones: begin again with a new set"
+    )
+
+
 def _decrypt_root(shares: Sequence[bytes], root: bytes) -> bytes:
     """Combines `shares` and decrypts the sealed root key with the result. Raises AccessDenied if
     that fails.
     """
     try:
-        key = shares[0] if len(shares) == 1 else combine(shares)
+        key = _combined(shares)
         return AESGCM(key).decrypt(root[:_NONCE_BYTES], root[_NONCE_BYTES:], _ROOT_AAD)
     except (InvalidTag, ValueError, errors.InvalidArgument):
         raise errors.AccessDenied(

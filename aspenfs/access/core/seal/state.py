@@ -10,8 +10,10 @@ from typing import Any, Final, NamedTuple, Protocol
 from aspenfs import errors
 from aspenfs.access.core.seal import init_state
 from aspenfs.access.core.seal.keyring import Derivation, check_shares, has_former_terms
+from aspenfs.access.core.seal.root_row import ROOT, Replacement, last_replacement, put_replacement
 from aspenfs.access.core.seal.share_sets import (
     NO_SECRETS,
+    SEAL,
     SPARE,
     SealConfig,
     ShareSet,
@@ -25,13 +27,25 @@ from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.levels import SAFE_PASSES
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    compare_mod_revision,
+    delete,
+    delete_range,
+    put,
+)
 from aspenfs.state_machine.watch import Signal
 
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
 _STATE, _OPEN, _SEALED_BY_REQUEST = "state", "open", "sealed by request"  # in the ledger
+_REMOVED: Final = "this node was removed from the cluster, so its secrets stay sealed: use a member"
+_OUTDATED: Final = (
+    "the root key was replaced without this node: run `aspen secrets unseal` with the new shares"
+)
 
 
 class KeyHolderClient(Protocol):
@@ -84,6 +98,8 @@ class Seal:
         self._keyring_at = 0
         self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_initializing = False
+        self._is_removed = False
+        self.is_outdated = False  # it has sealed itself, since its root key was replaced
         self._offered_root = b""  # of the set to which the last share belonged
 
     @property
@@ -103,6 +119,8 @@ class Seal:
 
     def refusal(self) -> errors.Sealed:
         """Returns the Sealed error to raise, with the advice to unseal or to initialize."""
+        if self._is_removed or self.is_outdated:
+            return errors.Sealed(_REMOVED if self._is_removed else _OUTDATED)
         return errors.Sealed() if self.config is not None else errors.Sealed(NO_SECRETS)
 
     # --- making the secrets ---
@@ -203,6 +221,7 @@ class Seal:
 
     async def unseal(self, share: bytes) -> None:
         """Submits one key share. The node is unsealed when the threshold is reached."""
+        self._check_member()
         chosen, ring = self.sets.set_of(share), self._store.get(KEYRING)
         assert ring is not None
         if self.keys.term:
@@ -217,6 +236,7 @@ class Seal:
 
         Raises AccessDenied if none of the identities was registered with `add_opener`.
         """
+        self._check_member()
         config, ring = self.needed(), self._store.get(KEYRING)
         assert ring is not None
         await self.keys.ask("open_by_file", path, config.root, list(config.wraps.values()), ring.value)
@@ -226,16 +246,29 @@ class Seal:
         """Reloads the keyring after an unseal, since the key process may have been unsealed already with an
         older one.
         """
-        self._keyring_at = 0
+        if self._is_removed:  # since the unseal began
+            await self.seal(by_request=True)
+        self._keyring_at, self.is_outdated = 0, False
         await self.refresh()
         self._inherited[_STATE] = _OPEN
+
+    def note_removal(self) -> None:
+        """Refuses every later unseal: a removed member learns of no revocation."""
+        self._is_removed = True
+
+    def _check_member(self) -> None:
+        if self._is_removed:
+            raise self.refusal()
 
     async def add_opener(self, name: str, recipient: str) -> None:
         """Stores the root key encrypted for an age recipient, whose identity can then unseal any node without
         shares.
         """
+        before = last_replacement(self._store)
         await self.refresh()
         wrapped = await self.keys.ask("wrap_root", recipient)
+        if last_replacement(self._store) != before:
+            raise errors.Conflict("the root key has just been replaced: try again")
         await self.sets.change(lambda config: config._replace(wraps={**config.wraps, name: wrapped}))
 
     async def remove_opener(self, name: str) -> None:
@@ -285,7 +318,7 @@ class Seal:
         ring = self._store.get(KEYRING)
         if ring is None:
             raise self.refusal()
-        await self.keys.ask("take_over", predecessor, ring.value)
+        await self.keys.ask("take_over", predecessor, ring.value, last_replacement(self._store).for_members)
         await self._load_keyring()
 
     # --- `RowKeys` ---
@@ -305,8 +338,9 @@ class Seal:
         if ring is None or ring.mod_revision == self._keyring_at:
             return False
         try:
-            await self.keys.ask("load", ring.value)
-        except errors.AccessDenied:  # an init has replaced the secrets whose root key this node has
+            await self.keys.ask("load", ring.value, last_replacement(self._store).for_members)
+        except errors.AccessDenied:  # an init or `replace_root` has ended the root key that this node has
+            self.is_outdated = self._is_root_newer()
             await self.seal()
             raise self.refusal() from None
         self._keyring_at = ring.mod_revision
@@ -379,6 +413,52 @@ class Seal:
         await self._store.committed(result.revision)
         await self.refresh()
         return self.keys.term
+
+    async def replace_root(
+        self,
+        current: Sequence[bytes],
+        new: Sequence[bytes],
+        check: bytes,
+        openers: Mapping[str, str],
+        members: Sequence[str],
+        also: Sequence[Operation],
+    ) -> None:
+        """Replaces the root key, the shares and the openers, and adds a term, in one commit with `also`.
+
+        `current` and `new` are shares; `openers` and `members` have age recipients. Raises AccessDenied for
+        wrong current shares, InvalidArgument for wrong new ones, and Conflict if the keys change meanwhile.
+        """
+        store = self._store
+        await self.refresh()
+        config, same = self.needed(), (*self.guards, unchanged(store, SEAL), unchanged(store, SPARE))
+        await self.keys.ask("check_set", current, self.sets.set_of(current[0]).root)
+        (_, root, keyring), wraps, for_members = await self.keys.ask(
+            "replaced", new, check, config.root, openers, members
+        )
+        config = config.opened_by(ShareSet(check[0], check[1], root))._replace(wraps=wraps)
+        record = put_replacement(Replacement(self._clock.time_ns(), check, root, for_members))
+        result = await store.txn(
+            same, [put_config(config), put(KEYRING, keyring), delete(SPARE), record, *also]
+        )
+        if not result.succeeded:
+            raise errors.Conflict("another request has changed the keys meanwhile: try again")
+        await store.committed(result.revision)
+        await self.refresh()
+
+    async def recipient(self) -> str:
+        """Returns the age recipient at which this node gets the next root key. Raises Sealed."""
+        await self._store.barrier()
+        await self.refresh()  # an earlier replacement must not use this recipient up
+        return str(await self.keys.ask("recipient"))
+
+    async def follow_root(self) -> None:
+        """Loads the root key if it was replaced. Seals this node and raises Sealed if it did not get it."""
+        while self.keys.term and self._is_root_newer() and await self.refresh():
+            pass
+
+    def _is_root_newer(self) -> bool:
+        row = self._store.get(ROOT)
+        return row is not None and row.mod_revision > self._keyring_at
 
     async def share_anew(self, shares: int, threshold: int) -> tuple[Sequence[bytes], ShareSet]:
         """Generates new shares and returns them with their set. They unseal nothing before

@@ -24,8 +24,10 @@ from aspenfs.access.core.schema import no_route
 from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.core.system import audit_devices, mount_requests
+from aspenfs.access.core.system.exposed import list_exposed
 from aspenfs.access.core.system.mount_requests import AUTH
 from aspenfs.access.core.system.rekey import RekeyHandler, shares_response, whole_share
+from aspenfs.access.core.system.root_key import RootKeyHandler
 from aspenfs.access.core.system.status import SystemStatus
 from aspenfs.access.core.unsealed import UnsealedCore
 from aspenfs.seams import Entropy
@@ -57,6 +59,7 @@ class SystemEngine:
         self._seal, self._status, self._audit, self._members = seal, status, audit, members
         self._store, self._opened, self._close = store, opened, close
         self._rekey_handler = RekeyHandler(seal, entropy, opened)
+        self._root_key = RootKeyHandler(store, seal, members)
 
     async def handle_sealed(self, request: SecretsRequest, *, is_host_root: bool = False) -> SecretsResponse:
         """Handles a route that also works on a sealed node.
@@ -122,6 +125,14 @@ class SystemEngine:
                 await self._close()
             case "rotate":
                 await self._seal.rotate()
+            case "root-key":
+                return SecretsResponse(data=self._root_key.status())
+            case "root-key/shares":
+                return await self._root_key.shares(data)
+            case "root-key/replace":
+                return await self._root_key.replace(data)
+            case "root-key/exposed":
+                return await list_exposed(opened, data)
             case "rekey/backup":  # Vault keeps one only of shares that are encrypted with PGP
                 if request.operation is SecretsOperation.READ:
                     raise errors.InvalidArgument("no backed-up keys found: aspenfs stores no shares")

@@ -12,14 +12,14 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.storage import EngineStorage, StorageStat
 from aspenfs.access.core.tokens.digests import StoredRandomKey
 from aspenfs.seams import Entropy
 
 PREFIX: Final = "hvb."
 SHOWN_MAX: Final = 8 * 1024  # characters: headers of HTTP are not longer
 _NONCE_BYTES: Final = 12
-_KEY_ROW: Final = "batch"
+KEY_ROW: Final = "batch"
 _AAD: Final = b"aspenfs batch token 1"
 
 
@@ -32,15 +32,23 @@ class BatchTokenCipher:
 
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
         self._storage, self._entropy = storage, entropy
-        self._key = StoredRandomKey(storage, entropy, _KEY_ROW)
+        self._key = StoredRandomKey(storage, entropy, KEY_ROW)
+        self._row: StorageStat | None = None  # as it was before `_key` was loaded
+
+    async def _cipher(self) -> AESGCM:
+        """Returns the cipher of the stored key. A replacement of the root key deletes that key."""
+        row = self._storage.stat(KEY_ROW)
+        if row is None or row != self._row:
+            self._row, self._key = row, StoredRandomKey(self._storage, self._entropy, KEY_ROW)
+        return AESGCM(await self._key.get())
 
     def is_in_use(self) -> bool:
-        """Whether the key exists. If not, no batch token has ever been created."""
-        return self._storage.stat(_KEY_ROW) is not None
+        """Whether the key exists. If not, no batch token is valid."""
+        return self._storage.stat(KEY_ROW) is not None
 
     async def seal(self, token: dict[str, Any]) -> str:
         nonce = self._entropy.random_bytes(_NONCE_BYTES)
-        sealed = AESGCM(await self._key.get()).encrypt(nonce, msgpack.packb(token), _AAD)
+        sealed = (await self._cipher()).encrypt(nonce, msgpack.packb(token), _AAD)
         shown = PREFIX + urlsafe_b64encode(nonce + sealed).decode().rstrip("=")
         if len(shown) > SHOWN_MAX:
             raise errors.InvalidArgument("a batch token has room for fewer policies and less meta")
@@ -55,7 +63,7 @@ class BatchTokenCipher:
             return None
         try:
             sealed = urlsafe_b64decode(text + "=" * (-len(text) % 4))
-            opened = AESGCM(await self._key.get()).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _AAD)
+            opened = (await self._cipher()).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _AAD)
         except (InvalidTag, ValueError):
             return None
         token: dict[str, Any] = msgpack.unpackb(opened)

@@ -14,7 +14,7 @@ _KEY_BYTES: Final = 32
 
 
 class StoredRandomKey:
-    """A random key in one row of an engine's storage. It is created on first use and never changes."""
+    """A random key in one row of an engine's storage. It is created on first use, and then cached."""
 
     def __init__(self, storage: EngineStorage, entropy: Entropy, row: str) -> None:
         self._storage, self._entropy, self._row = storage, entropy, row

@@ -5,7 +5,7 @@ processes. It exits with the daemon, and writes nothing but responses and the me
 
 That message goes to the key process of the daemon's successor, which may be of another release:
 
-    format (1 byte: 1) | root key (32 bytes)
+    format (1 byte: 1) | root key (32 bytes) | the secret of `KeyHolder.recipient` (32 bytes, or absent)
 """
 
 import ctypes
@@ -34,6 +34,9 @@ METHODS: Final = frozenset(
     (
         "found",
         "share_anew",
+        "next_shares",
+        "recipient",
+        "replaced",
         "offer_share",
         "forget_shares",
         "seal",
@@ -82,18 +85,19 @@ def _has_swap() -> bool:
 class ProcessKeyHolder(FileKeyHolder):
     def hand_over(self, successor: socket.socket) -> None:
         """Sends the root key. The keyring is not sent, since the store has its newest form."""
-        successor.send(_HANDOVER_FORMAT + self._open()[0])
+        successor.send(_HANDOVER_FORMAT + self._open()[0] + self._identity)
 
-    def take_over(self, predecessor: socket.socket, keyring: bytes) -> None:
+    def take_over(self, predecessor: socket.socket, keyring: bytes, for_members: bytes = b"") -> None:
         """Unseals with the message of `hand_over`, and leaves that in the socket: this daemon may still fail
         to start.
 
         Raises NotSupported for an unknown format, and AccessDenied if the key does not decrypt `keyring`.
         """
-        message = predecessor.recv(1 + KEY_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        message = predecessor.recv(1 + 2 * KEY_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         if message[:1] != _HANDOVER_FORMAT:
             raise errors.NotSupported("the previous daemon has left them in a format that this release lacks")
-        self.open_root(message[1:], keyring)
+        self._identity = message[1 + KEY_BYTES :]
+        self._follow(message[1 : 1 + KEY_BYTES], keyring, for_members)
         self.forget_shares()
 
 

@@ -160,15 +160,18 @@ def _recipient(file: Path) -> str:
     """
     if not file.exists():
         text = secret_text(X25519Identity, SystemEntropy().random_bytes(KEY_BYTES))
-        with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "w", encoding="ascii") as new:
-            new.write(text + "\n")
-            new.flush()
-            os.fsync(new.fileno())  # the only copy: it is on the disk before anything depends on it
-        directory = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        write_key_file(file, text + "\n")
+    return read_recipient(file)
+
+
+def write_key_file(file: Path, text: str) -> None:
+    """Creates a file that only its owner can read. Raises OSError, also if it exists."""
+    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "w", encoding="ascii") as new:
+        new.write(text)
+    user_files.sync(file)  # the only copy: it is on the disk before anything depends on it
+
+
+def read_recipient(file: Path) -> str:
     try:
         return str(read_identities(user_files.read_bytes(file, KEYS_BYTES_MAX))[0].recipient)
     except errors.InvalidArgument as error:
@@ -199,7 +202,7 @@ def opener_ls(settings: GlobalOptions) -> None:
 @click.argument("name")
 @click.pass_obj
 def opener_rm(settings: GlobalOptions, name: str) -> None:
-    """Remove an opener. Old backups can still be opened with it."""
+    """Remove an opener. If its key was stolen, run `aspen secrets replace-root` instead."""
     if name not in ask(settings, "list", "sys/openers")["data"]["keys"]:
         raise Failure(f"there is no opener {name}", advice="`aspen secrets opener ls` lists them")
     ask(settings, "delete", f"sys/openers/{name}")

@@ -22,11 +22,14 @@ _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.api",
     "aspenfs.features.secrets.cli.access",
 )
+_ROOT_KEY: Final = "aspenfs.features.secrets.cli.root_key"
 COMMANDS: Final = {
     "init": (__name__, "init", "Make the keys, and show the shares that open them."),
     "unseal": (__name__, "unseal", "Open the secrets on this host with shares."),
     "seal": (__name__, "seal", "Close them on this host: forget every key."),
     "rekey": (__name__, "rekey", "Make new shares in place of the former ones."),
+    "replace-root": (_ROOT_KEY, "replace_root", "Replace the root key, after a host was stolen."),
+    "exposed": (_ROOT_KEY, "exposed", "List what a thief of the root key would have."),
     "status": (__name__, "status", "Whether they are open here."),
     "get": (_KV, "get", "Print a secret."),
     "put": (_KV, "put", "Write a new version of a secret."),
@@ -159,7 +162,7 @@ def _next_share(given: int, needed: int) -> str | None:
 @click.option("--undo", is_flag=True, help="After a rekey over HTTP whose answer was lost: go back.")
 @click.pass_obj
 def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool) -> None:
-    """Make new shares. It takes the former ones, which open nothing afterwards but old backups.
+    """Make new shares. It takes the former ones, which unseal no host afterwards. The root key stays.
 
     They are read as `aspen secrets unseal` reads them, and stay valid until the new ones are printed.
     """
@@ -192,13 +195,19 @@ def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool) -> N
         raise
 
 
-def _undo_rekey(settings: GlobalOptions) -> None:
-    needed, given = ask(settings, "read", "sys/rekey/undo")["data"]["required"], list[str]()
+def read_shares(needed: int) -> Sequence[str]:
+    """Prompts for `needed` shares, or reads them from standard input. Raises Failure if there are fewer."""
+    given: list[str] = []
     while len(given) < needed:
         share = _next_share(len(given), needed)
         if share is None:
             raise Failure(f"{needed} of the former shares are needed; nothing was changed")
         given.append(share)
+    return given
+
+
+def _undo_rekey(settings: GlobalOptions) -> None:
+    given = read_shares(ask(settings, "read", "sys/rekey/undo")["data"]["required"])
     ask(settings, "update", "sys/rekey/undo", {"keys": given})
     click.echo("the former shares open the secrets again")
 

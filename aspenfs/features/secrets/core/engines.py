@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from aspenfs.access.core.engine_types import EngineType
+from aspenfs.access.core.engine_types import EngineType, ExposedRows
 from aspenfs.access.core.router import AccessCore
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.pki import PkiEngine
@@ -11,6 +11,10 @@ from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.state_machine.levels import SSH_ENGINE
 
+_OF_AUTHORITY: Final = (
+    ExposedRows("ca", "keys of certificate authorities", "make new authorities, and stop trusting these"),
+    ExposedRows("files/", "keys and certificates in the mount, as UID/ROLE/NAME", "issue them again"),
+)
 ENGINES: Final = {
     "kv": EngineType(
         lambda it: mount_options.engine(it.mount, it.storage, it.clock, lambda: it.tuned().default_s),
@@ -18,14 +22,26 @@ ENGINES: Final = {
         aliases=tuple(mount_options.ALIASES),
         settle=mount_options.settle,
         tune=mount_options.tuned,
+        exposed=[ExposedRows("m/", "secrets", "change them where they are used")],
     ),
     "transit": EngineType(
-        lambda it: TransitEngine(it.storage, it.clock, it.entropy, it.work), first_path="transit"
+        lambda it: TransitEngine(it.storage, it.clock, it.entropy, it.work),
+        first_path="transit",
+        exposed=[
+            ExposedRows("keys/", "transit keys", "rotate them, rewrap, and raise min_decryption_version"),
+            ExposedRows("wrapping_key", "transit's wrapping keys", "import further keys into a new mount"),
+        ],
     ),
     "pki": EngineType(
-        lambda it: PkiEngine(it.storage, it.clock, it.entropy, it.work, it.tuned), first_path="pki"
+        lambda it: PkiEngine(it.storage, it.clock, it.entropy, it.work, it.tuned),
+        first_path="pki",
+        exposed=_OF_AUTHORITY,
     ),
-    "ssh": EngineType(lambda it: SshEngine(it.storage, it.clock, it.entropy, it.work, it.tuned), SSH_ENGINE),
+    "ssh": EngineType(
+        lambda it: SshEngine(it.storage, it.clock, it.entropy, it.work, it.tuned),
+        SSH_ENGINE,
+        exposed=_OF_AUTHORITY,
+    ),
     "keys": EngineType(lambda it: PlainKeys(it.store), built_in=MOUNT),
 }
 FIRST_MOUNTS: Final = {one.first_path: kind for kind, one in ENGINES.items() if one.first_path}

@@ -22,8 +22,8 @@ class Wire:
         self.number, self._handlers = number, handlers
 
     def handle(self, kind: str, handler: Handler) -> None:
-        assert kind == KIND
-        self._handlers[self.number] = handler
+        if kind == KIND:
+            self._handlers[self.number] = handler
 
     def connected(self) -> set[int]:
         return self._handlers.keys() - {self.number}

@@ -37,7 +37,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
 
 DEFAULT: Final = "default"
 _STAND_IN: Final = "# A stand-in by `aspen secrets import`: replace it by the real policy. Checksum: "
-_ONLY_HERE: Final = ("keys/", "auth/unix/", "sys/openers")  # paths that Vault does not have
+_ONLY_HERE: Final = ("keys/", "auth/unix/", "sys/openers", "sys/root-key")  # paths that Vault lacks
 _STOCK: Final = re.compile(  # the paths of the policy `default` as Vault ships it
     r"auth/token/(lookup|renew|revoke)-self|cubbyhole/\*|identity/(entity/(id|name)|oidc/provider)/.*"
     r"|sys/(capabilities-self|internal/ui/.*|renew|leases/(renew|lookup)|wrapping/.*|tools/.*|control-group/.*)"

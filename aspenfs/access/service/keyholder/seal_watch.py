@@ -1,0 +1,41 @@
+"""Keeps this node's seal in step with the cluster, also while no request arrives.
+
+A removed member seals itself. So does a member that has missed a replacement of the root key, which then
+tries its `unseal=FILE` again.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 1.0
+
+
+async def seal_when_removed(core: AccessCore, is_removed: Callable[[], bool]) -> None:
+    while True:
+        with suppress(errors.Corrupt, errors.Diverged):  # such a state serves no secret either
+            if is_removed():
+                break
+        await trio.sleep(LOOK_S)
+    core.seal.note_removal()
+    if core.seal.is_open:
+        log.info("the secrets are sealed, since this node was removed from the cluster")
+    await core.close()
+
+
+async def follow_root_key(core: AccessCore, unseal_file: str | None) -> None:
+    while True:
+        await trio.sleep(LOOK_S)
+        with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):
+            await core.seal.follow_root()
+        if core.seal.is_outdated and unseal_file is not None:
+            await AutoUnseal(core, core.store, unseal_file).run()

@@ -1,0 +1,165 @@
+"""`aspen secrets replace-root` and `aspen secrets exposed`: what to run after a host was stolen.
+
+The file with the new shares is the only record of a replacement in progress. It is never overwritten, since
+its shares may be in force although the command has reported a failure.
+"""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from aspenfs.access.cli.requests import ask
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.features.secrets.cli.access import read_recipient, write_key_file
+from aspenfs.features.secrets.cli.secrets import read_shares
+from aspenfs.host import user_files
+
+_FILE_BYTES_MAX: Final = 64 * 1024  # 255 shares take a quarter of it
+
+
+@click.command("replace-root")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--shares", type=int, help="How many new shares there are.  [default: 5]")
+@click.option("--threshold", type=int, help="How many of them open the secrets.  [default: 3]")
+@click.option(
+    "--opener",
+    "openers",
+    multiple=True,
+    metavar="NAME=KEY",
+    help="An opener that stays or is new, with its key file or recipient age1…. All others are removed.",
+)
+@json_option
+@click.pass_obj
+def replace_root(
+    settings: GlobalOptions,
+    file: Path,
+    shares: int | None,
+    threshold: int | None,
+    openers: Sequence[str],
+    as_json: bool,
+) -> None:
+    """Replace the root key, and write its shares to the new file FILE.
+
+    Former shares, openers and disks open nothing that is sealed afterwards. Older backups still need the
+    former shares. Batch tokens and the sessions of browsers end.
+
+    First run `aspen member remove` for a lost host, and `aspen ca rotate`: every unsealed member gets the new
+    key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep FILE and
+    run the same command again, on any unsealed member.
+    """
+    if str(file) == "-":
+        raise click.UsageError("FILE cannot be standard output: the shares are read back from it")
+    recipients = _recipients(openers)
+    status = ask(settings, "read", "sys/root-key")["data"]
+    if not os.path.lexists(file):
+        _write_shares(settings, file, shares, threshold)
+    new, check = _read_shares(file, shares, threshold)
+    if check == status["check"]:
+        _note(f"nothing is changed: the shares in {file} are in force; for another key, name a new file")
+    else:
+        _note(f"other members that get the new key: {_listed(status['members'])}")
+        _note(f"openers that are removed: {_listed(sorted(status['openers'] - recipients.keys()))}")
+        if status["removed_since_ca"]:
+            _note(
+                f"a thief of {_listed(status['removed_since_ca'])} could get the new key as a member: "
+                "run `aspen ca rotate`, and replace the root key after that"
+            )
+        data = {
+            "keys": read_shares(status["required"]),
+            "new_keys": new,
+            "check": check,
+            "openers": recipients,
+        }
+        try:
+            status = ask(settings, "update", "sys/root-key/replace", data)["data"]
+        except Failure as failure:
+            if failure.name != "InvalidArgument":
+                failure.advice = f"keep {file} and the former shares, and run the same command again"
+            raise
+    if as_json:
+        print_json({"sealed_members": {}, **status, "exposed": _exposed(settings)})
+        return
+    click.echo(
+        f"The root key was replaced at {status['replaced_time']}. Openers: {_listed(status['openers'])}."
+    )
+    click.echo(f"Hand out the shares in {file}, and delete it. Keep the former shares for older backups.")
+    for name, cause in status.get("sealed_members", {}).items():
+        click.echo(f"{name} needs an opener or the new shares: {cause}")
+    click.echo("\nA thief of the former key may still have these.")
+    _print_exposed(_exposed(settings))
+
+
+def _note(text: str) -> None:
+    click.echo(f"aspen: {text}", err=True)
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names) or "none"
+
+
+def _recipients(openers: Sequence[str]) -> Mapping[str, str]:
+    found: dict[str, str] = {}
+    for name, _, key in (opener.partition("=") for opener in openers):
+        if key in ("", "-") or name in found:
+            raise click.UsageError(f"--opener {name}: give each opener once, as NAME=FILE or NAME=age1…")
+        with failures():
+            found[name] = key if key.startswith("age1") else read_recipient(Path(key))
+    return found
+
+
+def _write_shares(settings: GlobalOptions, file: Path, shares: int | None, threshold: int | None) -> None:
+    wanted = {"secret_shares": shares, "secret_threshold": threshold}
+    made = ask(settings, "update", "sys/root-key/shares", wanted)["data"]
+    lines = [f"share {number}: {share}\n" for number, share in enumerate(made["keys_base64"], 1)]
+    with failures():
+        write_key_file(file, f"{''.join(lines)}check: {made['check']}\n")
+
+
+def _read_shares(file: Path, shares: int | None, threshold: int | None) -> tuple[Sequence[str], str]:
+    """Returns the shares in `file` and their check. Raises Failure if the options ask for other shares."""
+    with failures():
+        text = user_files.read_text(file, _FILE_BYTES_MAX)
+        user_files.sync(file)  # an earlier run may have been killed before its sync
+    check = re.search(r"^check: ([0-9a-f]{68})\s*$", text, re.MULTILINE)
+    if check is None:
+        raise Failure(f"{file} exists, and has no whole set of new shares", advice="name a new file")
+    count, needed = bytes.fromhex(check[1])[:2]
+    if shares not in (None, count) or threshold not in (None, needed):
+        raise Failure(f"{file} has {count} shares with a threshold of {needed}", advice="name a new file")
+    return re.findall(r"^share \d+: (\S+)", text, re.MULTILINE), check[1]
+
+
+@click.command("exposed")
+@json_option
+@click.pass_obj
+def exposed(settings: GlobalOptions, as_json: bool) -> None:
+    """List the secrets, tokens and engines' keys that a thief of the root key would have.
+
+    It lists all that exist now, also those that you have changed since a theft.
+    """
+    (print_json if as_json else _print_exposed)(_exposed(settings))
+
+
+def _exposed(settings: GlobalOptions) -> Sequence[Mapping[str, Any]]:
+    items = []
+    after: str | None = ""
+    while after is not None:
+        page = ask(settings, "read", "sys/root-key/exposed", {"after": after})["data"]
+        items += page["items"]
+        after = page["next"]
+    return sorted(items, key=lambda item: (item["kind"].lower(), item["mount"], item["name"]))
+
+
+def _print_exposed(items: Sequence[Mapping[str, Any]]) -> None:
+    kind = ""
+    for item in items:
+        if item["kind"] != kind:
+            kind = item["kind"]
+            click.echo(f"{kind}: {item['advice']}")
+        line = f"{item['mount']}  {item['name']}".rstrip()
+        click.echo(f"  {line if line.isprintable() else ascii(line)}")
