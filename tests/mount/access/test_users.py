@@ -10,7 +10,7 @@ import socket
 import struct
 import subprocess
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -23,24 +23,14 @@ from aspenfs.control import protocol, shares
 from aspenfs.features.kv.service.user_leases import NO_LEASE, USER_LEASES_MAX
 from aspenfs.host.paths import choose_socket, users_socket
 from aspenfs.state_machine.types import prefix_end
+from tests.mount.access import entrances
 from tests.support.mount.mounting import BIN, ROOT, Mount
 
 OWNER, MEMBER, NOBODY, GROUP = 4001, 4002, 65534, 4100
 
 
-@contextmanager
 def acting_as(uid):
-    """The kernel takes these ids for files, and for a socket that connects."""
-    groups = os.getgroups()
-    os.setgroups([*range(5000, 5300), GROUP] if uid == MEMBER else [])
-    os.setegid(uid)
-    os.seteuid(uid)
-    try:
-        yield
-    finally:
-        os.seteuid(0)
-        os.setegid(0)
-        os.setgroups(groups)
+    return entrances.acting_as(uid, [*range(5000, 5300), GROUP] if uid == MEMBER else [])
 
 
 def connect(mount, uid):

@@ -30,8 +30,8 @@ from aspenfs.features.secrets.tree.kv import CLIENT_EMPTY_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.lock_table import END_MAX
-from tests.mount.clients.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.support.mount import forking
+from tests.support.mount.bare_client import WAIT_S, Answer, BareClient, Disconnected, frame, running_loop, top
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
