@@ -115,8 +115,11 @@ def decide(
     """
     if subject.identity.person.is_disabled:
         return Decision(False, subject, action, path)
-    acl = subject.acl
-    if by_policy := not subject.is_local or acl.has_deny(path):
+    by_policy = not subject.is_local or _has_deny(subject.acl, action, path, is_prefix)
+    binding = [subject.acl] if by_policy else []
+    if (limit := subject.acl.limit) is not None and _has_deny(limit, action, path, is_prefix):
+        binding.insert(0, limit)
+    for acl in binding:
         if is_prefix:
             is_granted = acl.allows_all(action, path)
         elif is_free:
@@ -124,6 +127,11 @@ def decide(
         else:
             is_granted = acl.allows(action, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s)
         if not is_granted:
-            return Decision(False, subject, action, path, by_policy)
+            return Decision(False, subject._replace(acl=acl), action, path, by_policy=True)
     is_allowed = listed is None or listed.is_allowed
     return Decision(is_allowed, subject, action, path, by_policy and is_allowed, listed)
+
+
+def _has_deny(acl: Acl, action: SecretsOperation, path: str, is_prefix: bool) -> bool:
+    is_listing = action is SecretsOperation.LIST  # to which the rules for `path/` apply too
+    return acl.has_deny(path, is_prefix=is_prefix) or (is_listing and acl.has_deny(f"{path}/"))

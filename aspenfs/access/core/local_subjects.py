@@ -66,22 +66,24 @@ class LocalSubjects:
             if (its_uid, its_gid) in ((uid, None), (None, gid))
         )
         known = identity_by_rules(users, uid, gid, None, self._host())
-        person = self._person(uid, name, [*groups, str(gid)])
+        entity = self._index.of_account(uid, name)
+        is_linked = bool(entity and self._index.account_of(entity))
+        person, limit = self._person(entity, is_linked, [*groups, str(gid)]), None
+        if entity and not is_linked:
+            linked = self._person(entity, True, [])
+            limit = Acl(map(self._policy, linked.policies), linked.name, linked.values)
         known = replace(known, entity=person.name_for(known.entity), person=person)
-        held = (
-            AclPolicy(
-                one, [AclRule(path=path, allows=bits) for path, bits in self._rows["policy"].get(one, ())]
-            )
-            for one in (*known.policies, *person.policies)
-        )
-        return known, Acl(held, known.entity, person.values)
+        held = map(self._policy, (*known.policies, *person.policies))
+        return known, Acl(held, known.entity, person.values, limit)
 
-    def _person(self, uid: int, user: str, local_groups: list[str]) -> Person:
+    def _policy(self, name: str) -> AclPolicy:
+        rules = self._rows["policy"].get(name, ())
+        return AclPolicy(name, [AclRule(path=path, allows=bits) for path, bits in rules])
+
+    def _person(self, entity: str, is_linked: bool, local_groups: list[str]) -> Person:
         """Returns what `People.of_user` does, with only the policies and values that are in clear."""
         index = self._index
-        entity = index.of_account(uid, user)
-        name, is_linked = index.name_of(entity), bool(entity and index.account_of(entity))
-        linked = entity if is_linked else ""
+        name, linked = index.name_of(entity), entity if is_linked else ""
         ids = [linked, *(index.named(GROUP, group) for group in index.group_names(linked, local_groups))]
         holders = [found for id_ in ids if (found := self._rows["holder"].get(id_))]
         return Person(

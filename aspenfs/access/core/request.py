@@ -36,7 +36,8 @@ class Person:
 
     `policies` are those of the entity and its groups. `values` pairs templates, such as
     "identity.entity.metadata.team", with their values. `is_linked`: an alias ties the caller to the entity.
-    `is_named`: that entity's name was chosen, not generated.
+    `is_named`: that entity's name was chosen, not generated. A namesake has in `limit` the linked person,
+    whose `deny` binds it.
     """
 
     id: str = ""
@@ -46,6 +47,7 @@ class Person:
     is_linked: bool = False
     is_named: bool = False
     is_disabled: bool = False
+    limit: "Person | None" = None
 
     def name_for(self, own: str) -> str:
         """Returns the name of a caller whose token or rule has the name `own`, which may be empty.

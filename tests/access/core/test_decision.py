@@ -1,15 +1,22 @@
 """The decision, and the clear rows by which a sealed node applies `deny` to its local users."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from aspenfs import errors
 from aspenfs.access.core.decision import Listed, decide
 from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.policies import denials
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.policy import RepositorySettings
+from aspenfs.features.kv.service.user_rpc import shows_event
+from aspenfs.features.kv.tree.rights import UserAccess
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.host.local_user import LocalUser, MountView
+from aspenfs.state_machine.types import put
 from tests.support.secrets.people import ACCOUNT, Place, rule
 
 READ, UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
@@ -66,6 +73,43 @@ def test_a_deny_takes_every_role_of_a_repository_but_none_from_root():
         await at("delete", "auth/unix/users/root")
         assert [acts(name, UID) for name in "xrc"] == ["", "read", "read report"]
         assert acts("x", 0) == "read comment report push write administer"
+
+    trio.run(main)
+
+
+def test_a_namesake_gains_nothing_by_the_policies_of_its_entity_but_is_bound_by_their_deny():
+    async def main():
+        at = await Place().start()
+        await at.write("sys/policy/own", policy=rule("forge*", "read", "list") + rule("forge/app"))
+        await at.write("sys/policy/a", policy=rule("a") + rule("forge/*", "deny") + rule("forge/open"))
+        await at.entity("daemon", policies="a")
+        token = await at.forge_token("daemon")
+        holder = (await at.principal(token)).subject
+        assert await at.readable(token, ["a", "forge/app", "forge/open"]) == ["forge/open"]
+        for subject in (holder, at.core.local.subject(UID, GID)):
+            assert decide(subject, READ, "forge/app").rule == 'policy a: path "forge/*" denies'
+            assert decide(subject, READ, "forge/open").is_allowed
+        assert not decide(holder, READ, "forge", is_prefix=True).is_allowed
+        assert not decide(holder, SecretsOperation.LIST, "forge").is_allowed
+
+    trio.run(main)
+
+
+def test_a_denied_key_is_left_out_of_listings_and_events_and_cannot_be_changed():
+    async def main():
+        at, user = await started(), LocalUser.of(UID, GID)
+        rights = KVTree(at.store, at.clock, UID, view=MountView(), subjects=at.core.local.subject).rights
+        await at.write("sys/policy/a", policy=rule("keys/b", "deny") + rule("events/kv/c", "deny"))
+        keys = b"a", b"b", b"c"
+        revision = (await at.store.txn([], [put(b"k/" + key, b"v") for key in keys])).revision
+        access, written = UserAccess(rights, user, (b"", b"")), {"type": "kv.write", "revision": revision}
+        assert [access.reads(key, {}, 0) for key in keys] == [True, False, True]
+        for action in (READ, UPDATE, SecretsOperation.DELETE):
+            assert [access.decide(key, action).is_allowed for key in keys] == [True, False, True]
+        events = [SimpleNamespace(subject=f"kv/{key}", data={"key": key}, **written) for key in "abc"]
+        assert [shows_event(rights, user, "kv/", event) for event in events] == [True, False, False]
+        with pytest.raises(errors.AccessDenied, match="a policy denies read on keys/b"):
+            UserAccess(rights, user, (b"b", b"c"))
 
     trio.run(main)
 

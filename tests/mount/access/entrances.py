@@ -286,6 +286,7 @@ ENTRANCES = [
             "",
             request(REFS + "upload-pack", proof="personal token"),
         ),
+        ("git by a token for a name", "token", "", request(REFS + "upload-pack", proof="named token")),
         ("git by SSH key", "SSH key", "forge/web/ssh/session", ssh("SSH key")),
         ("git by SSH certificate", "SSH certificate", "", ssh("SSH certificate")),
         ("secrets/", "uid with policies", "secrets/tree/tree", file("secrets/secret/app")),

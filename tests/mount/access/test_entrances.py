@@ -105,6 +105,7 @@ class Person:
             admin.write("identity/entity-alias", canonical_id=self.id, mount_accessor=accessor, name=alias)
         admin.write(f"auth/userpass/users/{name}", password=str(uid))
         self.token = admin.write(f"auth/userpass/login/{name}", password=str(uid))["auth"]["client_token"]
+        self.named_token = admin.token(name)
         ttl, key = "1s" if name == "expired" else "1h", new_key()
         with users_socket(self) as own:
             own.call("account.add-key", key=key, title="key")
@@ -114,6 +115,7 @@ class Person:
         self.keys = {"SSH key": key, "SSH certificate": signed["data"]["signed_key"]}
         self.authorization = {
             "token": f"Bearer {self.token}",
+            "named token": f"Bearer {self.named_token}",
             "session": sign_in(self),
             "personal token": f"Bearer {personal}",
             "password": f"Basic {encoded(f'{name}:{uid}')}",
@@ -125,12 +127,14 @@ class Person:
         self.events.add(event)
         match event:
             case "revoked":
-                admin.write("auth/token/revoke", token=self.token)
+                for token in (self.token, self.named_token):
+                    admin.write("auth/token/revoke", token=token)
                 admin.write(f"auth/userpass/users/{self.name}", password="another")
                 admin.call("account.revoke-token", of=self.name, name="token")
                 admin.call("account.remove-key", of=self.name, key="key")
             case "expired":
-                admin.write("auth/token/renew", token=self.token, increment="1s")
+                for token in (self.token, self.named_token):
+                    admin.write("auth/token/renew", token=token, increment="1s")
             case "denied":
                 admin.write(entity, policies="work,barred")
             case "disabled":

@@ -583,6 +583,10 @@ def test_each_read_of_a_secret_is_audited_under_the_name_of_its_client(
     reads = [one["client"] for one in records if one.get("client") and one["version"]][-4:]
     assert reads[:3] == [name] * 3
     assert reads[3] == impostor.attached.client != name
+    with pytest.raises(errors.AccessDenied):
+        world.connect(world.token("default"))
+    records = map(json.loads, world.node.aspen("audit", "tail", "-n", "5").splitlines())
+    assert [one["result"] for one in records if one.get("remote")][-1] == "AccessDenied"
 
 
 def test_the_token_of_a_client_reaches_only_its_secrets_over_http(world: World) -> None:

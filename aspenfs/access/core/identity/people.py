@@ -2,7 +2,8 @@
 
 A caller is *linked* to an entity by an alias. A token's `entity_alias` and a local user's name also denote
 the entity of that name, since the forge and templates have one namespace. Such a namesake is the same person
-and is disabled with the entity, but gains none of its policies: its rights were chosen without them.
+and is disabled and denied with the entity, but gains nothing by its policies: its rights were chosen without
+them.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -102,6 +103,8 @@ class People:
             person = await self._linked(entity) if entity is not None else _DELETED
         else:
             person = await (self._of_name(name, named_ns) if gid is None else self._of_user(int(name), gid))
+            if person.id and not person.is_linked:
+                person = replace(person, limit=await self._cached((person.id, "", None)))
         return self._known.keep((key, named_ns), (revision, now_ns + CACHE_NS, person))[2]
 
     async def _entity(self, id_: str) -> IdentitySubject | None:

@@ -7,7 +7,7 @@ take rights away. There are none unless a local user can have a policy that deni
     s/d/               rewritten with each change; its revision validates caches
     s/d/policy/NAME    [[path, bits of capabilities], ...] of the rules for `AREAS`
     s/d/user/NAME      [uid, gid, policies, hosts] of a rule of auth/unix
-    s/d/holder/ID      [policies, values of their templates] of a group, or an entity with an alias in unix
+    s/d/holder/ID      [policies, values of their templates] of a group, or an entity that can be a local user
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgpack
 
 from aspenfs import limits
-from aspenfs.access.core.identity.index import IDENTITY
+from aspenfs.access.core.identity.index import IDENTITY, generated_name
 from aspenfs.access.core.identity.people import template_values
 from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.policies import policy_store
@@ -31,7 +31,8 @@ ROWS: Final = b"s/d/"
 AREAS: Final = ("forge", "forge-checks", "topics", "keys", "events")
 SOURCE_PATHS: Final = ("sys/polic", f"{USERS.path}/", f"{IDENTITY.path}/")  # of requests that change them
 _POLICIES: Final = ENTRIES + bytes.fromhex(SYSTEM.storage) + policy_store.ROWS.encode()
-_HOLDERS: Final = tuple(ENTRIES + bytes.fromhex(mount.storage) for mount in (USERS, IDENTITY))
+_USERS, _IDENTITIES = (ENTRIES + bytes.fromhex(mount.storage) for mount in (USERS, IDENTITY))
+_EDITED: Final = _IDENTITIES + b"edited"  # by every change but a login's
 
 
 def revision(store: Store) -> int:
@@ -54,11 +55,12 @@ class Denials:
 
     def __init__(self, store: Store, opened: Callable[[], UnsealedCore]) -> None:
         self._store, self._opened = store, opened
-        self._change_count, self._published_count, self._has_deny = 1, 0, True
+        self._change_count, self._published_count = 1, 0
+        self._sources: tuple[bytes, ...] = ()
         store.observe(self._observe, (ROWS[:2],))
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
-        sources = (ROWS, _POLICIES, *(_HOLDERS if self._has_deny or self._is_stale else ()))
+        sources = (ROWS, _POLICIES, *((_USERS, _IDENTITIES) if self._is_stale else self._sources))
         self._change_count += any(event.key.startswith(sources) for event in events)
 
     @property
@@ -71,7 +73,7 @@ class Denials:
         needed = self._change_count
         while self._published_count < needed and retry.attempt():
             count, last = self._change_count, revision(store)
-            has_deny, derived = await _derive(self._opened())
+            sources, derived = await _derive(self._opened())
             wanted = {ROWS + name.encode(): msgpack.packb(value) for name, value in derived.items()}
             for operations in self._commits(wanted):
                 unchanged = compare_mod_revision(ROWS, EQUAL, last)
@@ -82,7 +84,7 @@ class Denials:
                 await store.committed(last := result.revision)
             else:
                 if count > self._published_count:
-                    self._published_count, self._has_deny = count, has_deny
+                    self._published_count, self._sources = count, sources
 
     def _commits(self, wanted: dict[bytes, bytes]) -> Iterator[list[Operation]]:
         """Yields the changes in parts that fit into a commit. Deletions come last, so no `deny` lapses."""
@@ -97,8 +99,8 @@ class Denials:
                 part, size = [], 0
 
 
-async def _derive(opened: UnsealedCore) -> tuple[bool, dict[str, Any]]:
-    """Returns whether any policy denies a path of `AREAS`, and the content of the rows by name."""
+async def _derive(opened: UnsealedCore) -> tuple[tuple[bytes, ...], dict[str, Any]]:
+    """Returns the key prefixes on which the rows depend beside policies, and their content by name."""
     rules = {
         policy.name: found
         for policy in await opened.policies.all()
@@ -106,14 +108,16 @@ async def _derive(opened: UnsealedCore) -> tuple[bool, dict[str, Any]]:
     }
     denying = {name for name, found in rules.items() if any(bits & DENY for _, bits in found)}
     if not denying:
-        return False, {}
+        return (), {}
     identities, users = opened.identities, await opened.users.all()
-    ids = [(ENTITY, one) for one in identities.index.below("account")]
-    ids += [(GROUP, one) for one in identities.index.below(GROUP)]
+    index = identities.index
+    chosen = (name for name in index.below("entity-name") if not name.startswith(generated_name(ENTITY, "")))
+    entities = sorted({*index.below("account"), *(index.named(ENTITY, name) for name in chosen)})
+    ids = [*((ENTITY, one) for one in entities), *((GROUP, one) for one in index.below(GROUP))]
     holders = [holder for kind, id_ in ids if (holder := await identities.get(kind, id_))]
     held = {"default"}.union(*(one.policies for one in users), *(one.policies for one in holders))
     if not held & denying:
-        return True, {}
+        return (_USERS, _EDITED), {}
     rules = {name: rules.get(name, []) for name in sorted(held) if name in rules or name == "root"}
     templated = " ".join(path for found in rules.values() for path, _ in found if "{{" in path)
     rows: dict[str, Any] = {f"policy/{name}": found for name, found in rules.items()}
@@ -124,7 +128,7 @@ async def _derive(opened: UnsealedCore) -> tuple[bool, dict[str, Any]]:
         values = sorted(item for item in template_values(holder).items() if item[0] in templated)
         if (policies := sorted(rules.keys() & holder.policies)) or values:
             rows[f"holder/{holder.id}"] = policies, values
-    return True, rows
+    return (_USERS, _IDENTITIES if ".aliases." in templated else _EDITED), rows
 
 
 def _is_local(path: str) -> bool:

@@ -72,14 +72,19 @@ def _new_node() -> _TrieNode:
 
 class Acl:
     """The merged rules of a caller's policies, indexed for fast checks. `entity` and `values` are
-    substituted into path templates.
+    substituted into path templates. `limit` grants nothing, but `decide` applies its `deny`.
     """
 
     def __init__(
-        self, policies: Iterable[AclPolicy], entity: str = "", values: Iterable[tuple[str, str]] = ()
+        self,
+        policies: Iterable[AclPolicy],
+        entity: str = "",
+        values: Iterable[tuple[str, str]] = (),
+        limit: "Acl | None" = None,
     ) -> None:
         policies, known = tuple(policies), dict(values)
         self.is_root = any(policy.name == "root" for policy in policies)
+        self.limit = None if self.is_root else limit
         self._wild = _new_node()
         self._ranks: dict[str, int] = {}
         merged: dict[str, AclRule] = {}
@@ -108,7 +113,10 @@ class Acl:
             return ["root"]
         rule = self._find(path, listing=path.endswith("/"))
         allows = rule.allows if rule is not None else 0
-        return sorted(word for word, bit in CAPABILITIES.items() if allows & bit) or ["deny"]
+        words = {word for word, bit in CAPABILITIES.items() if allows & bit}
+        if self.limit is not None and self.limit.has_deny(path):
+            words.intersection_update(self.limit.capabilities(path))
+        return sorted(words) or ["deny"]
 
     def check(
         self,
@@ -167,9 +175,13 @@ class Acl:
             if self._ranks.get(path, least) >= least and _meets(path.split("/"), segments)
         )
 
-    def has_deny(self, path: str) -> bool:
-        """Whether a rule with `deny` matches `path`, even if a narrower rule overrides it."""
+    def has_deny(self, path: str, *, is_prefix: bool = False) -> bool:
+        """Whether a rule with `deny` matches `path`, or with `is_prefix` a path that begins so, even if a
+        narrower rule overrides it.
+        """
         segments = path.split("/")
+        if is_prefix:
+            return any(_meets(way, segments) for way in self._denied)
         return any(len(way) <= len(segments) and _leads(way, segments) for way in self._denied)
 
     def explain(self, operation: SecretsOperation, path: str) -> str:

@@ -80,12 +80,17 @@ class PolicyStore:
 
     async def _combined(self, policies: Sequence[str], identity: CallerIdentity) -> Acl:
         held, values = (*policies, *identity.person.policies), identity.person.values
-        key = held, identity.entity, values
+        limit = None
+        if (linked := identity.person.limit) is not None and linked.policies:
+            limit = await self._combined((), CallerIdentity(name="", entity=linked.name, person=linked))
+        key = held, identity.entity, values, limit
         revisions = [self._revision(name) for name in held]
         known = self._acls.get(key)
         if known is not None and known[0] == revisions:
             return known[1]
-        acl = Acl([policy for name in held if (policy := await self._policy(name))], identity.entity, values)
+        acl = Acl(
+            [policy for name in held if (policy := await self._policy(name))], identity.entity, values, limit
+        )
         self._acls.keep(key, (revisions, acl))
         return acl
 

@@ -48,9 +48,8 @@ def with_users(commands: Mapping[str, Command], rights: KeyRights) -> dict[str, 
 
     def if_enabled(handler: Handler) -> Handler:
         async def handle(call: Call) -> Any:
-            subject = rights.subjects(call.uid, call.gid)._replace(
-                acl=UNRESTRICTED.acl
-            )  # a lease has no path
+            # A lease has no path that a policy could deny.
+            subject = rights.subjects(call.uid, call.gid)._replace(acl=UNRESTRICTED.acl)
             decide(subject, SecretsOperation.UPDATE, "keys").require()
             return await handler(call)
 

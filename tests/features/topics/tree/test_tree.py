@@ -6,6 +6,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from aspenfs import errors
+from aspenfs.access.core.decision import unrestricted
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage
 from aspenfs.features.topics.tree.tree import TopicsTree
@@ -40,6 +42,25 @@ async def test_a_refused_call_changes_nothing(node: Node, topics: Topics) -> Non
         with patch("aspenfs.features.topics.tree.stream_file.STREAMS_MAX", 0), pytest.raises(error):
             await call()
     assert node.store.revision == revision
+
+
+@alone
+async def test_open_files_end_when_their_user_is_denied(node: Node, topics: Topics) -> None:
+    subject, user = unrestricted(7, 7), User(7, 7)
+    tree = TopicsTree(topics, Mock(clock=node.clock, uid=0, gid=0, mount=Mount()), lambda *_: subject)
+    await topics.create("t", publishers=["all"], consumers=["all"])
+    await topics.create_group("t", "g")
+    at = Mounted(tree)
+    inodes = [(await at.stat(b"t/" + name)).ino for name in (b"publish", b"stream", b"groups/g/next")]
+    publish, stream, next_ = [await tree.open(ino, os.O_RDONLY, user) for ino in inodes]
+    await publish.write(0, b"m\n")
+    inherited = tree.reopen(inodes[0], publish.describe())
+    subject = subject._replace(
+        acl=Acl([AclPolicy.parse("p", 'path "topics/t/*" { capabilities = ["deny"] }')])
+    )
+    for use in (lambda: inherited.write(0, b"m\n"), lambda: stream.read(0, 1), next_.prepare_read):
+        with pytest.raises(errors.AccessDenied, match="a policy denies"):
+            await use()
 
 
 @alone
