@@ -67,6 +67,19 @@ def test_a_client_sees_its_export_and_nothing_else(member: Node, host: ClientHos
     assert wait_for(lambda: "Permission denied" in host.sh("cat files/a/b/x 2>&1", check=False), WAIT_S)
 
 
+def test_an_export_acts_as_root_only_on_request_or_for_paths_of_root(member: Node) -> None:
+    def user(*arguments: str) -> tuple[int, int]:
+        made = json.loads(member.aspen("export", "create", *arguments, "--json"))["export"]
+        return made["uid"], made["gid"]
+
+    member.sh("mkdir kv/roots; install -d -o 1000 files/anns")
+    assert user("mixed", "kv/roots", "files/anns:ro") == (1000, 65534)
+    assert user("roots", "kv/roots") == (0, 0)
+    wider = "roots", "kv/roots", "files/anns", "--replace"
+    assert "--user root" in member.refused("export", "create", *wider)
+    assert user(*wider, "--user", "root") == user(*wider) == (0, 0)
+
+
 def test_an_export_that_cannot_work_is_refused_with_the_next_step(member: Node) -> None:
     member.sh("mkdir files/there; ln -s there files/link")
     for arguments, advice in {

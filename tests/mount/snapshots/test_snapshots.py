@@ -434,11 +434,22 @@ def test_a_client_has_the_snapshots_of_its_export_and_no_more(node: Node, shared
     node.sh("install -m 600 /dev/null files/home/ada/root")
     node.sh("head -c 2M /dev/urandom > files/home/ada/large")
     open_secrets(shared_cluster)
-    make_export(node, "ada", "files/home/ada", "kv/app:ro")
+    take(node, "unexported")
+    make_export(node, "ada", "files/home/ada")
+    take(node, "half")
+    make_export(node, "ada", "files/home/ada", "kv/app:ro", "--replace")
     take(node, "one")
     node.sh("echo new | tee files/home/ada/work/x kv/app/k; rm files/home/ada/large")
     with closing(ClientHost(1, node.network)) as host:
         host.attach(add_client(node, "ada", "laptop"))
+        assert host.sh("ls .snapshots; ls .snapshots/half").split() == ["half", "one", "files"]
+        for hidden in ("unexported", "half/kv/app/k"):
+            assert "No such file" in failure(host, f"ls .snapshots/{hidden}")
+        make_export(node, "ada", "files/home/ada", "kv/app:ro", "--replace", "--older-snapshots")
+        assert wait_for(lambda: host.sh("cat .snapshots/unexported/kv/app/k", check=False) == "old\n", WAIT_S)
+        for name in ("unexported", "half"):
+            aspen(node, "snapshot", "delete", name)
+        assert wait_for(lambda: host.sh("ls .snapshots").split() == ["before", "one"], WAIT_S)
         assert host.sh("ls -A; cd .snapshots; find . ! -type d | sort; cat @now/kv/app/k").split() == [
             *("files", "kv", "./one/files/home/ada/large", "./one/files/home/ada/root"),
             *("./one/files/home/ada/work/x", "./one/kv/app/k", "old"),

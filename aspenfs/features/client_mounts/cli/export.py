@@ -73,8 +73,8 @@ Examples:
   aspen export create builds files/builds files/cache --replace
 
 \b
-With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "gid"}}}}, and unless
-it replaces one, {LINE_JSON}.
+With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "gid", "older_snapshots"}}}},
+and unless it replaces one, {LINE_JSON}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -85,7 +85,13 @@ it replaces one, {LINE_JSON}.
     "--user",
     metavar="USER[:GROUP]",
     callback=_user,
-    help="As whom its clients act. Default: the owner of the first writable directory; for secrets, nobody.",
+    help="As whom its clients act. Default: the owner of the first directory that is not root's, preferring "
+    "writable ones; root if all are root's; for secrets, nobody.",
+)
+@click.option(
+    "--older-snapshots/--no-older-snapshots",
+    default=None,
+    help="Show or hide the snapshots that exist now. Default: hide them for newly exported paths.",
 )
 @click.option(
     "--client", "client_name", metavar="NAME", help="The name of its first client. Default: its own."
@@ -100,6 +106,7 @@ def create(
     paths: tuple[str, ...],
     read_only: bool,
     user: list[int] | None,
+    older_snapshots: bool | None,
     client_name: str | None,
     replace: bool,
     ttl_ms: int,
@@ -120,7 +127,11 @@ def create(
         mountpoint = control.call("status").result["mountpoint"]
         wanted = {"paths": [_path(path, mountpoint, read_only=read_only) for path in paths], "user": user}
         line = line_params(client_name or name, ttl_ms, pinned)
-        made = control.call("export.create", name=name, replace=replace, **wanted, **line).result
+        made = control.call(
+            "export.create", name=name, replace=replace, older_snapshots=older_snapshots, **wanted, **line
+        ).result
+    if user is None and not replace and made["export"]["uid"] == 0:
+        click.echo("aspen: its clients act as root, who owns its paths; --user chooses another", err=True)
     if not (quiet or as_json):
         click.echo(
             f"export {name}: {paths_text(made['export'])}; its clients act as {_user_text(made['export'])}"
@@ -132,7 +143,9 @@ def create(
 
 
 @export.command(
-    "list", epilog=f'With --json: [{{"name", "paths", "uid", "gid", "clients"}}].\n\n{EXIT_CODES_HELP}'
+    "list",
+    epilog=f'With --json: [{{"name", "paths", "uid", "gid", "older_snapshots", "clients"}}].\n\n'
+    f"{EXIT_CODES_HELP}",
 )
 @json_option
 @click.pass_obj

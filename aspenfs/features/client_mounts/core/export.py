@@ -3,6 +3,7 @@
 import re
 import zlib
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
@@ -44,16 +45,32 @@ SNAPSHOTS_PATH: Final = ExportPath(b".snapshots/top", is_writable=False)
 
 
 class Export(NamedTuple):
+    """`snapshots_after` has a revision for each of `in_snapshots`: only later snapshots show that path. If it
+    is empty, all do.
+    """
+
     name: str
     paths: tuple[ExportPath, ...]
     uid: int
     gid: int
+    snapshots_after: tuple[int, ...] = ()
 
     @classmethod
     def from_fields(cls, fields: Any) -> "Export":
         """Rebuilds an export from its msgpack form. A later release may append fields."""
-        name, paths, uid, gid, *_ = fields
-        return cls(name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid)
+        name, paths, uid, gid, *more = fields
+        return cls(
+            name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid, tuple(more[0] if more else ())
+        )
+
+    def without_older_snapshots(self, revision: int, former: "Export | None") -> "Export":
+        """Returns the export without the snapshots up to `revision`, apart from what `former` has shown."""
+        shown = list(zip_longest(former.in_snapshots, former.snapshots_after)) if former else []
+        after = tuple(
+            next((since or 0 for old, since in shown if is_within(path, old)), revision)
+            for path in self.in_snapshots
+        )
+        return self._replace(snapshots_after=after if any(after) else ())
 
     @property
     def is_writable(self) -> bool:
@@ -72,7 +89,12 @@ class Export(NamedTuple):
     def described(self) -> dict[str, Any]:
         """Returns the export as `aspen export list --json` shows it."""
         paths = [{"path": str(path), "read_only": not path.is_writable} for path in self.paths]
-        return {"name": self.name, "paths": paths, "uid": self.uid, "gid": self.gid}
+        older = bool(self.in_snapshots) and not min(self.snapshots_after, default=0)
+        return {"name": self.name, "paths": paths, "uid": self.uid, "gid": self.gid, "older_snapshots": older}
+
+
+def is_within(path: bytes, directory: bytes) -> bool:
+    return (path + b"/").startswith(directory + b"/")
 
 
 def paths_text(described: Mapping[str, Any]) -> str:
@@ -106,8 +128,7 @@ def check_paths(paths: Sequence[ExportPath]) -> tuple[ExportPath, ...]:
         if is_long or b".." in names or b"\0" in path.path:
             raise errors.InvalidArgument(f"{given}: a path has no '..', and {PATH_BYTES_MAX} bytes at most")
         for other in found:
-            short, long = sorted((other.path + b"/", path.path + b"/"), key=len)
-            if long.startswith(short) or other.id == path.id:
+            if is_within(path.path, other.path) or is_within(other.path, path.path) or other.id == path.id:
                 raise errors.InvalidArgument(f"{other} and {path} overlap: put them into different exports")
         found.append(path)
     return tuple(found)

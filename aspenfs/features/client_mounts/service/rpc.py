@@ -20,6 +20,7 @@ from aspenfs.features.client_mounts.core.export import (
     ExportPath,
     check_name,
     check_paths,
+    is_within,
 )
 from aspenfs.features.client_mounts.service.server import ClientServer
 
@@ -28,6 +29,8 @@ NOBODY: Final = 65534
 _ID_MAX: Final = 2**32 - 2
 _PEER_S: Final = 3.0
 _LINE_ADDRESSES_MAX: Final = 5  # a client learns the others
+
+_Owners = Mapping[ExportPath, tuple[int, int]]  # uid and gid
 
 
 def _by(call: Call) -> CallerCredentials:
@@ -68,31 +71,35 @@ class ExportControl:
                 )
         if user is not None and not all(0 <= number <= _ID_MAX for number in user):
             raise errors.InvalidArgument(f"a uid or gid is 0 to {_ID_MAX}")
-        await self._resources.store.barrier()
+        if not isinstance(older := call.params.get("older_snapshots"), bool | None):
+            raise errors.InvalidArgument("older_snapshots: is true or false")
+        revision = await self._resources.store.barrier()
         former = await (self._registry.require if replaces else self._registry.find)(name)
-        owner = await self._owner(paths)
+        owners, before = await self._owners(paths), former.export if former else None
+        if former is not None and not replaces:
+            raise errors.AlreadyExists(
+                f"the export {name} exists: `aspen client add {name} CLIENT` prints a line for another "
+                "host, and --replace changes its paths"
+            )
+        uid, gid = user or _default_user(owners, before)
+        export = Export(name, paths, uid, gid)
+        if not older:
+            export = export.without_older_snapshots(revision, before if older is None else None)
         if former is not None:
-            if not replaces:
-                raise errors.AlreadyExists(
-                    f"the export {name} exists: `aspen client add {name} CLIENT` prints a line for another "
-                    "host, and --replace changes its paths"
-                )
-            export = Export(name, paths, *(user or former.export[2:]))
             await self._registry.put(export, former, _by(call))
             return {"export": export.described()}
         client, _, _ = _client_settings(call)
         await self._registry.check_unused(client)
         await self._registry.check_policy(name)
         began = await self._server.port.listen()  # first, since the port may be taken
-        export = Export(name, paths, *(user or owner))
         await self._registry.put(export, None, _by(call))
         return {"export": export.described(), **await self._line(name, call), "began": began}
 
-    async def _owner(self, paths: tuple[ExportPath, ...]) -> tuple[int, int]:
-        """Returns the owner of the first directory, preferring a writable one. Raises NotFound if a path of
-        files/ or kv/ is not a directory.
+    async def _owners(self, paths: tuple[ExportPath, ...]) -> _Owners:
+        """Returns the owners of the directories, the writable ones first. Raises NotFound if a path of files/
+        or kv/ is not a directory.
         """
-        member, owners = self._server.member, []
+        member, owners = self._server.member, {}
         for path in sorted(paths, key=lambda path: not path.is_writable):
             if path.tree != SECRETS:
                 scope = member.files if path.tree == FILES else member.kv
@@ -102,8 +109,8 @@ class ExportControl:
                     raise errors.NotFound(
                         f"{path} is not a directory: make it first; an exported path follows no symbolic link"
                     ) from None
-                owners.append((attr.uid, attr.gid))
-        return owners[0] if owners else (NOBODY, NOBODY)
+                owners[path] = attr.uid, attr.gid
+        return owners
 
     async def _list(self, call: Call) -> list[dict[str, Any]]:
         await self._resources.store.barrier()
@@ -210,6 +217,22 @@ class ExportControl:
             ],
             "silent": [names.get(node, str(node)) for node in members if node not in answers],
         }
+
+
+def _default_user(owners: _Owners, former: Export | None) -> tuple[int, int]:
+    """Returns the uid and gid of an export for which none were given: root's only if root owns all its paths.
+
+    A replaced export keeps its user. Raises InvalidArgument if that takes root into a user's directory.
+    """
+    of_users = {path: (uid, gid or NOBODY) for path, (uid, gid) in owners.items() if uid}
+    if former is None:
+        return next(iter((of_users or owners).values()), (NOBODY, NOBODY))
+    for path, (uid, _) in of_users.items():
+        if former.uid == 0 and not any(is_within(path.path, old.path) for old in former.paths):
+            raise errors.InvalidArgument(
+                f"the export acts as root, and {path} belongs to uid {uid}: give --user {uid}, or --user root"
+            )
+    return former.uid, former.gid
 
 
 def _is_path(value: Any) -> bool:

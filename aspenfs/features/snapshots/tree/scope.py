@@ -11,13 +11,14 @@ from aspenfs.vfs.tree import Step
 
 
 class SnapshotsScope:
-    """An inode of .snapshots is described by its place, and by a digest of the export's paths: nothing in a
-    snapshot moves, so only a change of those can put it outside the export.
+    """An inode of .snapshots is described by its place, and by a digest of the export's window: nothing in a
+    snapshot moves, so only a change of that can put it outside the export.
     """
 
     def __init__(self, tree: SnapshotsTree, export: Exported) -> None:
-        self.tree, self._window = tree, Window(export.in_snapshots)
-        self._digest = hashlib.sha256(b"\0".join(export.in_snapshots)).digest()[:16]
+        self.tree, self._window = tree, Window(export.in_snapshots, after=export.snapshots_after)
+        shown = *export.in_snapshots, *(b"%d" % revision for revision in export.snapshots_after)
+        self._digest = hashlib.sha256(b"\0".join(shown)).digest()[:16]
 
     async def root(self, path: ExportedPath) -> int:
         return self.tree.top(self._window)
@@ -39,5 +40,5 @@ class SnapshotsScope:
         if not description.startswith(self._digest):
             raise errors.Stale("the export has other paths now")
         revision, kind, key = msgpack.unpackb(description[len(self._digest) :])
-        key = tuple(self._window) if kind == TOP else (tuple(self._window), key) if kind == STEM else key
+        key = self._window.key if kind == TOP else (self._window.key, key) if kind == STEM else key
         return self.tree.number((revision, kind, key))

@@ -41,12 +41,24 @@ class LiveFiles(Protocol):
 
 class Window(NamedTuple):
     """The `paths` that a mount or an export has. With `is_subtree` there is one, and it takes the place of a
-    snapshot's directory; if it is in files/, `ino` is the directory that is mounted.
+    snapshot's directory; if it is in files/, `ino` is the directory that is mounted. `after` is empty, or
+    has a revision for each path: only later snapshots show it.
     """
 
     paths: tuple[bytes, ...]
     is_subtree: bool = False
     ino: int = 0
+    after: tuple[int, ...] = ()
+
+    @property
+    def key(self) -> tuple[Any, ...]:
+        """Its part of a `Place`. Without `after` it is that of release 0.3.0, so inode numbers stay."""
+        return tuple(self) if self.after else self[:3]
+
+    def paths_in(self, snapshot: Snapshot) -> Sequence[bytes]:
+        return [
+            path for at, path in enumerate(self.paths) if not self.after or snapshot.revision > self.after[at]
+        ]
 
 
 class View:
@@ -85,7 +97,7 @@ class _Top(Node):
     attr_timeout_s = entry_timeout_s = SHARED_TIMEOUT_S
 
     def __init__(self, tree: "SnapshotsTree", window: Window) -> None:
-        self._tree, self._window, self.place = tree, window, (0, TOP, tuple(window))
+        self._tree, self._window, self.place = tree, window, (0, TOP, window.key)
         self.attr = _directory_attr(tree.changed_ns)
 
     async def refresh(self, caller: Caller | None) -> None:
@@ -96,6 +108,8 @@ class _Top(Node):
         if caller is not None:
             await tree.catch_up()
         snapshot = tree.catalog.find(os.fsdecode(name))
+        if not window.paths_in(snapshot):
+            raise errors.NotFound(name)
         if name.startswith(b"@"):
             return _Link(snapshot)
         view = tree.view(snapshot)
@@ -109,7 +123,9 @@ class _Top(Node):
         await self._tree.catch_up()
 
     def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        names = behind or [one.name.encode() for one in self._tree.catalog.all()]
+        names = behind or [
+            one.name.encode() for one in self._tree.catalog.all() if self._window.paths_in(one)
+        ]
         return names[:limit], names[limit:] or None
 
 
@@ -131,19 +147,20 @@ class _Stem(Node):
 
     def __init__(self, tree: "SnapshotsTree", view: View, window: Window, above: bytes) -> None:
         self._tree, self._view, self._window, self._above = tree, view, window, above
-        self.place = view.snapshot.revision, STEM, (tuple(window), above)
+        self._paths = window.paths_in(view.snapshot)
+        self.place = view.snapshot.revision, STEM, (window.key, above)
         self.attr = _directory_attr(view.snapshot.time_ns)
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         path = self._above + name
-        if path in self._window.paths:
+        if path in self._paths:
             return await self._tree.enter(self._view, path)
-        if any(one.startswith(path + b"/") for one in self._window.paths):
+        if any(one.startswith(path + b"/") for one in self._paths):
             return _Stem(self._tree, self._view, self._window, path + b"/")
         raise errors.NotFound(name)
 
     def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        below = (one.removeprefix(self._above) for one in self._window.paths if one.startswith(self._above))
+        below = (one.removeprefix(self._above) for one in self._paths if one.startswith(self._above))
         names = behind or sorted({one.partition(b"/")[0] for one in below})
         return names[:limit], names[limit:] or None
 
@@ -207,7 +224,7 @@ class SnapshotsTree(Tree):
         self._subtree: Sequence[bytes] = ()
         self._views = WeakValueDictionary[int, View]()
         # `ino` sets it apart from an export of the same trees, whose client has a root of its own.
-        whole = 0, TOP, tuple(Window(tuple(makers), ino=self.root))
+        whole = 0, TOP, Window(tuple(makers), ino=self.root).key
         self._inodes: dict[int, _Inode] = {}
         self._numbers: dict[Place, int] = {}
         self._tops: set[int] = set()
@@ -248,7 +265,7 @@ class SnapshotsTree(Tree):
 
     def top(self, window: Window) -> int:
         """Returns the number of a window's top directory."""
-        return self.number((0, TOP, tuple(window)))
+        return self.number((0, TOP, window.key))
 
     def show_subtree(self, subtree: Sequence[bytes]) -> None:
         self._subtree = subtree

@@ -62,5 +62,17 @@ def test_a_name_has_nothing_that_a_policy_or_a_path_would_interpret(name: object
 def test_an_export_is_read_from_the_fields_of_a_later_release() -> None:
     export = Export("a", (ExportPath(b"kv/a", False),), 1, 2)
     assert Export.from_fields(msgpack.unpackb(msgpack.packb(export))) == export
-    assert Export.from_fields(["a", [[b"kv/a", False, "more"]], 1, 2, "more"]) == export
+    assert Export.from_fields(["a", [[b"kv/a", False, "more"]], 1, 2, [], "more"]) == export
+    assert Export.from_fields(["a", [[b"kv/a", False]], 1, 2]) == export  # of release 0.3.0
     assert export.paths[0].id == export.paths[0]._replace(is_writable=True).id
+
+
+def test_a_replaced_export_shows_older_snapshots_only_of_what_it_had() -> None:
+    def of(*paths: bytes) -> Export:
+        return Export("a", tuple(ExportPath(path, True) for path in paths), 1, 2)
+
+    released, wider = of(b"secrets/s", b"files/a", b"kv/a"), of(b"kv", b"files/ab", b"files/a/b")
+    first = released.without_older_snapshots(5, None)
+    assert wider.without_older_snapshots(9, first).snapshots_after == (9, 9, 5)
+    assert wider.without_older_snapshots(9, released).snapshots_after == (9, 9, 0)
+    assert released.without_older_snapshots(9, released) == released
