@@ -37,6 +37,8 @@ def changed(role: Role, data: JSON, older: Mapping[str, str]) -> Role:
 
 
 def _value(given: JSON, name: str, default: object) -> Any:
+    if name == "token_type":  # hvac sends "" for the default
+        return fields.text(given, name, "") or default
     if name.endswith("cidrs"):
         return addresses.ranges(given, name)
     if name.startswith("disallowed") or name.endswith("glob"):  # here `root` does not replace the others

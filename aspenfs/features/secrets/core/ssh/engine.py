@@ -168,10 +168,10 @@ class SshEngine(SpecialPaths):
             )
             checked.check_key(kind)
             private = await self._work(partial(new_key, kind))
-            key = private.public_key()
-            shown = {"private_key": keys.private_text(private), "private_key_type": kind_of(key).type}
+            key = keys.SubjectKey(private.public_key())
+            shown = {"private_key": keys.private_text(private), "private_key_type": kind_of(key.plain).type}
         else:
-            key = keys.read_public(fields.text(data, "public_key"))
+            key = keys.read_subject(fields.text(data, "public_key"))
         claims = checked.claims(key, self._clock.time_ns() // 1_000_000_000)
         serial = int.from_bytes(self._entropy.random_bytes(8), "big")
         signed = await self._work(partial(keys.sign, authority, role.algorithm_signer, key, serial, claims))

@@ -4,13 +4,15 @@ Which certificates may be signed is decided in `roles.py`.
 """
 
 import base64
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Final, NamedTuple
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from aspenfs import errors
@@ -29,6 +31,7 @@ KINDS: Final = {
     "rsa": KeyKind("rsa", 0),
     "ssh-rsa": KeyKind("rsa", 0),
 }
+_SECURITY_KEYS: Final = (b"sk-ssh-ed25519@openssh.com", b"sk-ecdsa-sha2-nistp256@openssh.com")  # PROTOCOL.u2f
 SIGNERS: Final = ("default", "rsa-sha2-256", "rsa-sha2-512")
 _TEXT_CHARS_MAX: Final = 8_192  # a private RSA key of 8192 bits has some 6,500
 _RSA_BITS_MIN: Final = 1024  # OpenSSH refuses shorter keys
@@ -46,6 +49,20 @@ class Claims(NamedTuple):
     extensions: Mapping[str, str]
 
 
+class SubjectKey(NamedTuple):
+    """A key to certify. That of a FIDO security key has an `application` too, such as b"ssh:"."""
+
+    plain: PublicKey
+    application: bytes | None = None
+
+    @property
+    def wire(self) -> bytes:
+        if self.application is None:
+            return wire_form(self.plain)
+        name, *numbers = _split(wire_form(self.plain))
+        return _strings(b"sk-%b@openssh.com" % name, *numbers, self.application)
+
+
 def kind(key_type: str, bits: int, rsa_bits: int) -> KeyKind:
     """Returns the kind of a key to generate; `rsa_bits` is RSA's default size. Raises InvalidArgument."""
     if (named := KINDS.get(key_type)) is None:
@@ -57,24 +74,36 @@ def kind(key_type: str, bits: int, rsa_bits: int) -> KeyKind:
 
 
 def read_public(text: str) -> PublicKey:
+    """Parses the public key of an authority. Raises InvalidArgument."""
+    if (key := read_subject(text)).application is not None:
+        raise errors.InvalidArgument("public_key: a security key cannot be the authority")
+    return key.plain
+
+
+def read_subject(text: str) -> SubjectKey:
     """Parses a line of a .pub file, or its base64 part alone. Raises InvalidArgument."""
     words = text[:_TEXT_CHARS_MAX].split()
     with suppress(ValueError, IndexError, UnsupportedAlgorithm):
         body = words[0] if words[0].startswith("AAAA") else words[1]
         wire = base64.b64decode(body, validate=True)
         name = wire[4 : 4 + int.from_bytes(wire[:4], "big")]
-        # The library would take a certificate, or the key of a security token, for the plain key in it.
+        application = None
+        if name in _SECURITY_KEYS:
+            _, *numbers, application = _split(wire)
+            name = name.removeprefix(b"sk-").removesuffix(b"@openssh.com")
+            wire = _strings(name, *numbers)
+        # The library would take a certificate for the plain key in it.
         if name.decode() not in KINDS:
             raise errors.InvalidArgument(
-                "public_key: only RSA, ECDSA and Ed25519 keys can be signed; not DSA, sk-* or certificates"
+                "public_key: only RSA, ECDSA and Ed25519 keys can be signed; not DSA or certificates"
             )
-        key = serialization.load_ssh_public_key(name + b" " + body.encode())
+        key = serialization.load_ssh_public_key(name + b" " + base64.b64encode(wire))
         assert isinstance(key, PublicKey)
         if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:
             raise errors.InvalidArgument(
                 f"public_key: OpenSSH needs RSA keys of {_RSA_BITS_MIN} bits or more"
             )
-        return key
+        return SubjectKey(key, application)
     raise errors.InvalidArgument(
         "public_key: is not an OpenSSH public key, such as the line in id_ed25519.pub"
     )
@@ -106,7 +135,7 @@ def wire_form(key: PublicKey) -> bytes:
     return base64.b64decode(public_text(key).split()[1])
 
 
-def sign(authority: PrivateKey, signer: str, key: PublicKey, serial: int, claims: Claims) -> str:
+def sign(authority: PrivateKey, signer: str, key: PublicKey | SubjectKey, serial: int, claims: Claims) -> str:
     """Returns the line of a -cert.pub file. `signer` is one of `SIGNERS`.
 
     Raises InvalidArgument if it does not fit the authority's key.
@@ -115,10 +144,11 @@ def sign(authority: PrivateKey, signer: str, key: PublicKey, serial: int, claims
         raise errors.InvalidArgument(
             f"the role's algorithm_signer {signer} needs an authority with an RSA key"
         )
+    subject = key if isinstance(key, SubjectKey) else SubjectKey(key)
     kinds = serialization.SSHCertificateType
     builder = (
         serialization.SSHCertificateBuilder()
-        .public_key(key)
+        .public_key(subject.plain)
         .serial(serial)
         .type(kinds.HOST if claims.is_host else kinds.USER)
         .key_id(claims.key_id.encode())
@@ -133,19 +163,39 @@ def sign(authority: PrivateKey, signer: str, key: PublicKey, serial: int, claims
     for name, value in claims.extensions.items():
         builder = builder.add_extension(name.encode(), value.encode())
     label, body = builder.sign(authority).public_bytes().split()
-    if signer == "rsa-sha2-256":
-        assert isinstance(authority, rsa.RSAPrivateKey)
-        body = base64.b64encode(_with_sha256(authority, base64.b64decode(body)))
+    if signer == "rsa-sha2-256" or subject.application is not None:  # the library can write neither
+        certificate, (key_type, *public) = base64.b64decode(body), _split(subject.wire)
+        head = list(islice(_split(certificate), 2 + len(public) - (subject.application is not None)))
+        last = _strings(wire_form(authority.public_key()))  # the field before the signature
+        terms = certificate[len(_strings(*head)) : certificate.rindex(last) + len(last)]
+        label = key_type.removesuffix(b"@openssh.com") + b"-cert-v01@openssh.com"
+        signed = _strings(label, head[1], *public) + terms  # `head` is the label, the nonce and the plain key
+        body = base64.b64encode(signed + _strings(_signature(authority, signer, signed)))
     return f"{label.decode()} {body.decode()}\n"
 
 
-def _with_sha256(authority: rsa.RSAPrivateKey, certificate: bytes) -> bytes:
-    """Replaces the library's rsa-sha2-512 signature by one of rsa-sha2-256, which has the same length.
+def _signature(authority: PrivateKey, signer: str, data: bytes) -> bytes:
+    """Signs in SSH's format: RFC 8332 for RSA, RFC 5656 for ECDSA, and RFC 8709 for Ed25519."""
+    digests = {256: hashes.SHA256(), 384: hashes.SHA384(), 512: hashes.SHA512(), 521: hashes.SHA512()}
+    if isinstance(authority, rsa.RSAPrivateKey):
+        bits = 256 if signer == "rsa-sha2-256" else 512
+        return _strings(b"rsa-sha2-%d" % bits, authority.sign(data, padding.PKCS1v15(), digests[bits]))
+    if isinstance(authority, ec.EllipticCurvePrivateKey):
+        pair = decode_dss_signature(authority.sign(data, ec.ECDSA(digests[authority.key_size])))
+        numbers = (one.to_bytes(one.bit_length() // 8 + 1, "big") for one in pair)
+        return _strings(b"ecdsa-sha2-nistp%d" % authority.key_size, _strings(*numbers))
+    return _strings(b"ssh-ed25519", authority.sign(data))
 
-    It is the certificate's last field: its length, then the algorithm and the signature with theirs.
-    """
-    size = (authority.key_size + 7) // 8
-    start = len(certificate) - size - len("rsa-sha2-512") - 3 * 4
-    signed, header = certificate[:start], certificate[start:-size]
-    signature = authority.sign(signed, padding.PKCS1v15(), hashes.SHA256())
-    return signed + header.replace(b"rsa-sha2-512", b"rsa-sha2-256") + signature
+
+def _strings(*parts: bytes) -> bytes:
+    return b"".join(len(part).to_bytes(4, "big") + part for part in parts)
+
+
+def _split(wire: bytes) -> Iterator[bytes]:
+    """Yields the parts that `_strings` has joined. Raises ValueError if one is cut off."""
+    while wire:
+        end = 4 + int.from_bytes(wire[:4], "big")
+        if end > len(wire):
+            raise ValueError("a string is cut off")
+        yield wire[4:end]
+        wire = wire[end:]

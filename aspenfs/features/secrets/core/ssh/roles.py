@@ -112,6 +112,8 @@ def _check(role: SshRole) -> None:
 
 def _object(data: JSON, name: str) -> JSON:
     given = data.get(name) or {}
+    if isinstance(given, list) and all(isinstance(one, Mapping) for one in given):  # as HCL's blocks arrive
+        given = {key: value for one in given for key, value in one.items()}
     if not isinstance(given, Mapping) or len(given) > NAMES_MAX:
         raise errors.InvalidArgument(f"{name}: is not an object with at most {NAMES_MAX} names")
     return given
@@ -182,8 +184,8 @@ class CertificateRequest:
             size = f" of {kind.bits} bits" if kind.bits else ""
             raise errors.InvalidArgument(f"the role's allowed_user_key_lengths has no {kind.type} key{size}")
 
-    def claims(self, key: keys.PublicKey, now_s: int) -> keys.Claims:
-        self.check_key(kind_of(key))
+    def claims(self, key: keys.SubjectKey, now_s: int) -> keys.Claims:
+        self.check_key(kind_of(key.plain))
         return keys.Claims(
             self._is_host,
             _plain("key_id", self._key_id or self._formatted_key_id(key)),
@@ -271,10 +273,10 @@ class CertificateRequest:
             )
         return {name: _plain(name, value) for name, value in filled.items() if value is not None}
 
-    def _formatted_key_id(self, key: keys.PublicKey) -> str:
+    def _formatted_key_id(self, key: keys.SubjectKey) -> str:
         caller = self._caller
         shown = caller.display_name or (f"uid-{caller.uid}" if caller.uid is not None else "")
-        digest = hashlib.sha256(keys.wire_form(key)).hexdigest()
+        digest = hashlib.sha256(key.wire).hexdigest()
         parts = dict(zip(_KEY_ID_PARTS, (shown, self._name, digest), strict=True))
         if not self._role.key_id_format:
             return "-".join(filter(None, ("vault", shown, digest)))

@@ -1,5 +1,6 @@
 """The SSH engine by its API and as files. `ssh-keygen` reads each certificate, and checks its signature."""
 
+import base64
 import subprocess
 from pathlib import Path
 
@@ -172,6 +173,23 @@ async def test_an_imported_authority_signs_with_either_hash_and_only_its_public_
     for verb, path in (("read", "config/ca"), ("update", "sign/r"), ("update", "public_key")):
         with pytest.raises(errors.AccessDenied):
             await secrets(verb, f"ssh/{path}", caller=CallerCredentials())
+
+
+@in_trio
+async def test_each_kind_of_authority_signs_security_keys():
+    imported = {"private_key": keys.private_text(RSA), "public_key": keys.public_text(RSA.public_key())}
+    role = USERS | {"default_extensions": [{"permit-pty": ""}, {"no-touch-required": ""}]}
+    for config in ({}, imported, *({"key_type": "ec", "key_bits": bits} for bits in (256, 384, 521))):
+        secrets = await authority(**config)
+        for plain, body in map(str.split, (KEY, P256)):
+            name, numbers = f"sk-{plain}@openssh.com", base64.b64decode(body)[4 + len(plain) :]
+            wire = len(name).to_bytes(4, "big") + name.encode() + numbers + b"\0\0\0\5ssh:a"
+            line = f"{name} {base64.b64encode(wire).decode()}"
+            text = shown(await signed(secrets, role, {"public_key": line}))
+            assert "SK-CERT " + keygen("-l", "-f", "-", text=line).split()[1] in text
+            assert text.endswith("ann Critical Options: (none) Extensions: no-touch-required permit-pty")
+            with pytest.raises(errors.InvalidArgument, match="public_key"):
+                await signed(secrets, role, {"public_key": base64.b64encode(wire[:-1]).decode()})
 
 
 def test_files_issue_and_sign_as_the_policies_allow_and_belong_to_one_user(tmp_path: Path):
