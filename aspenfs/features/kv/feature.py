@@ -38,10 +38,13 @@ def _make(resources: Resources) -> KVTree:
 
 
 def _control(resources: Resources, tree: KVTree) -> Mapping[str, Command]:
+    from aspenfs.control.command import Command
+    from aspenfs.features.kv.service.guard import guard
     from aspenfs.features.kv.service.rpc import kv_commands
     from aspenfs.features.kv.service.user_rpc import with_users
 
     commands = kv_commands(resources.store, resources.clock)
+    commands["kv.guard"] = Command(partial(guard, tree.space))
     return commands if tree.rights is None else with_users(commands, tree.rights)
 
 
