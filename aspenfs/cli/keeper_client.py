@@ -137,6 +137,8 @@ class KeptMount:
                 f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
+        if options.of_features.get("unseal") != running.of_features.get("unseal"):
+            options.check_unseal_file()
         for path in options.files(only_tls=True):
             if Path(os.path.realpath(path)).is_relative_to(options.mountpoint):
                 raise errors.InvalidArgument(f"{path} is inside the mount, where no starting daemon can read")

@@ -491,6 +491,10 @@ def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> M
             f"{options.state_dir}: the state directory would be hidden under the mount itself; "
             "choose another one with -o state_dir=",
         )
+    try:
+        options.check_unseal_file()
+    except errors.InvalidArgument as error:
+        raise Refused(ExitCode.USAGE, str(error)) from None
     return options
 
 

@@ -114,6 +114,15 @@ class MountOptions(_FeatureFields):
         names = [name for name in REMEMBERED if _VALUES[name][1] is absolute_path and getattr(self, name)]
         return [getattr(self, name) for name in names if not only_tls or name.rpartition("_")[0] in _WITH_TLS]
 
+    def check_unseal_file(self) -> None:
+        """Raises InvalidArgument if the key that opens the secrets is in the mount, and so in its backups."""
+        file = self.of_features.get("unseal")
+        if file and (os.path.realpath(file) + "/").startswith(self.mountpoint + "/"):
+            raise errors.InvalidArgument(
+                f"option unseal: {file} is inside the mount, so every backup has this key: name a file on "
+                "the host's own disk, or clear the option with unseal="
+            )
+
     def at(self, mountpoint: str) -> Self:
         """Returns a copy with the given, resolved mountpoint."""
         return dataclasses.replace(self, mountpoint=mountpoint)
