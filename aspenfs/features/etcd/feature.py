@@ -28,6 +28,12 @@ def _read_address(key: str, text: str) -> str:
     return address(key, text)
 
 
+def _read_mode(key: str, text: str) -> str:
+    if text not in ("keep", "private"):
+        raise errors.InvalidArgument(f"option {key} is keep or private; not {text!r}")
+    return text
+
+
 def _make(resources: Resources) -> EtcdSupervisor | None:
     where, *tls = (resources.options.get(name) for name in ("etcd", "etcd_cert", "etcd_key"))
     if where is None:
@@ -67,6 +73,7 @@ FEATURE: Final = Feature(
         MountOption("etcd", _read_address, check=partial(check_tls, "etcd", danger=_WITHOUT_TLS)),
         MountOption("etcd_cert"),  # with it, clients need a token
         MountOption("etcd_key"),
+        MountOption("etcd_mode", _read_mode),
     ),
     make_service=_make,
     control=_control,

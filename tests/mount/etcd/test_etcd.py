@@ -275,13 +275,16 @@ def test_with_a_certificate_policies_decide(etcd, tmp_path):
     mount.aspen("secrets", "policy", "put", "app", "-", stdin=POLICY.encode())
     mount.aspen("secrets", "write", "sys/auth/userpass", "type=userpass")
     mount.aspen("secrets", "write", "auth/userpass/users/ann", "password=word", "token_policies=app")
-    mount.restart("-o", f"etcd_cert={tmp_path}/a.crt,etcd_key={tmp_path}/a.key")
+    mount.restart("-o", f"etcd_cert={tmp_path}/a.crt,etcd_key={tmp_path}/a.key,etcd_mode=private")
     where = etcd.where.replace("127.0.0.1", "localhost")
     context = ssl.create_default_context(cafile=tmp_path / "a.crt")
     etcd.connect = partial(http.client.HTTPSConnection, where, timeout=30, context=context)
     etcd.command = ["etcdctl", f"--endpoints=https://{where}", f"--cacert={tmp_path}/a.crt"]
 
     assert etcd("kv/range", key="app/a")["message"] == "etcdserver: user name is empty"
+    assert etcd.ctl("--user=ann:word", "put", "app/private", "1") == "OK\n"
+    assert (etcd.kv / "app/private").stat().st_mode == 0o100600
+    mount.aspen("kv", "delete", "app/private")
     assert etcd("kv/range", key="app/a", headers={"Authorization": "wrong"})["code"] == 16
     assert "authentication failed" in etcd.ctl("--user=ann:wrong", "get", "app/a")
     assert etcd.ctl("--user=ann:word", "put", "app/a", "1") == "OK\n"

@@ -25,7 +25,8 @@ _FAST_BYTES_MAX: Final = 4_096  # of a value on the fast path, whose answers mus
 
 def etcd_commands(resources: Resources) -> dict[str, Command]:
     methods = _Methods(resources)
-    txn = kv_commands(resources.store, resources.clock)["kv.txn"]
+    mode = 0o600 if resources.options.get("etcd_mode") == "private" else None
+    txn = kv_commands(resources.store, resources.clock, mode)["kv.txn"]
     return {
         "etcd.range": Command(methods.range, fast_path=methods.get_at_once, fast_path_keeps_order=True),
         "etcd.txn": Command(txn.handler, fast_path=txn.fast_path, fast_path_keeps_order=True),

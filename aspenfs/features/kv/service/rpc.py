@@ -34,6 +34,7 @@ from aspenfs.state_machine import types
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.store import Dedup, Store
+from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
 
 CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
@@ -52,8 +53,9 @@ KeyRecord = tuple[bytes, Record | None]
 WireRecord = list[Any]
 
 
-def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
-    keys, leases = KeyMethods(store, clock), _Leases(store)
+def kv_commands(store: Store, clock: Clock, mode: int | None = None) -> dict[str, Command]:
+    """Returns the methods. With `mode`, each key that they write gets these permission bits."""
+    keys, leases = KeyMethods(store, clock, mode), _Leases(store)
     return {
         "kv.range": Command(keys.range),
         "kv.txn": Command(keys.txn, ordered=True, fast_path=keys.start_txn),
@@ -213,8 +215,9 @@ def pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[li
 
 
 class KeyMethods:
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(self, store: Store, clock: Clock, mode: int | None = None) -> None:
         self._store, self._clock = store, clock
+        self._forced = {} if mode is None else {MODE: mode}
 
     async def range(self, call: Call) -> Any:
         """Serves `kv.range`. Sends items {revision, records}, and returns {revision, count, more, snapshot}.
@@ -341,14 +344,15 @@ class KeyMethods:
 
         A key keeps the mode and owner that it has in a mount, so a `put` becomes an `update`.
         """
-        changes = stamp(self._clock.time_ns())
+        changes = stamp(self._clock.time_ns()) | self._forced
         stamped: list[Operation] = []
         for operation in operations:
             if operation[0] == types.PUT:
                 _, key, value, lease, _ = operation
-                operation = types.update(key, value, lease, changes)
+                operation = types.update(key, value, lease, as_regular_file(self._store, key) | changes)
             elif operation[0] == types.MERGE:
-                operation = types.merge(operation[1], *operation[2], types.set_attributes(changes))
+                edit = types.set_attributes(as_regular_file(self._store, operation[1]) | changes)
+                operation = types.merge(operation[1], *operation[2], edit)
             stamped.append(operation)
         return stamped
 

@@ -21,10 +21,11 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.host.local_user import Ownership
 from aspenfs.limits import ATTRIBUTE_BYTES_MAX
+from aspenfs.state_machine import symlinks
 from aspenfs.state_machine.types import Attributes, Operation, Record, append, cut, merge, set_attributes
 from aspenfs.vfs.tree import Attr, SetAttr
 
-MODE: Final = "mode"
+MODE: Final = symlinks.MODE
 UID: Final = "uid"
 GID: Final = "gid"
 MTIME: Final = "mtime"
@@ -32,8 +33,8 @@ ATIME: Final = "atime"
 CTIME: Final = "ctime"
 OPENED: Final = "opened"
 ORIGIN: Final = "origin"
-TYPE: Final = "type"
-SYMLINK: Final = "symlink"
+TYPE: Final = symlinks.TYPE
+SYMLINK: Final = symlinks.SYMLINK
 XATTR: Final = "x."
 
 FILE_MODE: Final = 0o644

@@ -6,7 +6,7 @@ Each change is one transaction, whose compares verify what was looked up. It is 
 import os
 
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import SYMLINK, TYPE, is_symlink
+from aspenfs.features.kv.tree.attributes import FILE_MODE, SYMLINK, TYPE, is_symlink
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
     MARKERS,
@@ -89,7 +89,7 @@ async def make_symlink(
         directory = space.existing_directory(parent)
         if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
-        attributes = space.owner(directory, 0o777, caller) | {TYPE: SYMLINK}
+        attributes = space.owner(directory, FILE_MODE, caller) | {TYPE: SYMLINK}  # a link shows 0777
         made = await _make(space, directory, name, target, attributes)
         if made is not None:
             return made

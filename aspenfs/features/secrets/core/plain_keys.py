@@ -17,7 +17,8 @@ from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import Record, delete, put
+from aspenfs.state_machine.symlinks import as_regular_file
+from aspenfs.state_machine.types import Record, delete, update
 
 MOUNT: Final = EngineMount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 
@@ -53,7 +54,8 @@ class PlainKeys:
             raise errors.InvalidArgument("a key needs a name")
         if len(value) > limits.VALUE_BYTES_MAX:
             raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
-        await self._change(put(_key(path), value))
+        key = _key(path)
+        await self._change(update(key, value, 0, as_regular_file(self._store, key)))
 
     async def delete(self, path: str) -> None:
         await self._change(delete(_key(path)))
