@@ -262,7 +262,7 @@ class AccessCore:
         if target.is_open and target.mount.type in METHODS:
             login = partial(opened.logins.login, entry, target.mount) if target.is_login else None
             answer = partial(target.handle, operation, data, identity, login)
-            response = await opened.logins.attempt(entry, target.mount, identity, answer)
+            response = await opened.logins.attempt(entry, target.mount, identity, answer, path, data)
         else:
             response = await target.handle(operation, data, identity)
         if path.startswith(SOURCE_PATHS) and operation not in (SecretsOperation.READ, SecretsOperation.LIST):

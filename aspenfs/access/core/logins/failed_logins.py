@@ -1,44 +1,67 @@
 """Limits the rate of failed logins for each source and mount, in this node's memory only.
 
-Only failures count, so any number of callers behind one address can log in. Attempts that fail at the same
-time can exceed the burst; the source then waits that much longer.
+Many clients can share a source, so there are three limits. A client that repeats stale credentials meets the
+first, one that guesses for a role or a user the second, and neither reaches that of the whole source. Only
+failures count. Attempts that fail at the same time can exceed a burst; the wait is then that much longer.
 """
 
+import hashlib
 import ipaddress
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.request import JSON, NO_DATA, CallerIdentity
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 
 BURST: Final = 60
 INTERVAL_NS: Final = 1_000_000_000  # after which one failure is forgotten
-SOURCES_KEPT: Final = 10_000
+SOURCE_FACTOR: Final = 10  # by which the burst and the rate of a whole source are larger
+SOURCES_KEPT: Final = 30_000  # buckets, of which a failure has three
 _FAILURES: Final = (errors.InvalidArgument, errors.AccessDenied, errors.NotFound)
 
 
 class FailedLogins:
-    """A leaky bucket for each source, kept as the time at which it is empty."""
+    """A leaky bucket for each limit, kept as the time at which it is empty."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._empty_ns: Lru[tuple[str, str], int] = Lru(SOURCES_KEPT)
+        self._empty_ns: Lru[tuple[object, ...], int] = Lru(SOURCES_KEPT)
 
     @contextmanager
-    def attempt(self, mount: str, caller: CallerIdentity) -> Iterator[None]:
-        """Counts a failure of the enclosed code. Raises Overloaded if the source has failed too often."""
-        key = mount, source_of(caller)
-        if (self._empty_ns.get(key) or 0) > self._clock.monotonic_ns() + (BURST - 1) * INTERVAL_NS:
-            raise errors.Overloaded("too many failed logins from this address: try again in a minute")
+    def attempt(
+        self, mount: str, caller: CallerIdentity, path: str = "", data: JSON = NO_DATA
+    ) -> Iterator[None]:
+        """Counts a failure of the enclosed login. Raises Overloaded if such logins have failed too often."""
+        source, leaf = (mount, source_of(caller)), caller.certificates[:1]
+        role = str(data.get("role_id") or data.get("role") or "").strip().lower()
+        name = *source, _digest(path.lower(), role, leaf)
+        same = *name, _digest(sorted(data.items()))
+        limits: dict[tuple[object, ...], tuple[int, str]] = {
+            same: (INTERVAL_NS, "with these credentials"),
+            name: (INTERVAL_NS, "for this name from this address"),
+            source: (INTERVAL_NS // SOURCE_FACTOR, "from this address"),
+        }
+        for key, (interval_ns, which) in limits.items():
+            if (
+                self._empty_ns.get(key) or 0
+            ) + interval_ns > self._clock.monotonic_ns() + BURST * INTERVAL_NS:
+                raise errors.Overloaded(f"too many failed logins {which}: try again in a minute")
         try:
             yield
         except _FAILURES:
-            since_ns = max(self._empty_ns.get(key) or 0, self._clock.monotonic_ns())
-            self._empty_ns.keep(key, since_ns + INTERVAL_NS)
+            if self._empty_ns.get(same) is not None:  # a repetition is no guess
+                del limits[name]
+            for key, (interval_ns, _) in limits.items():
+                since_ns = max(self._empty_ns.get(key) or 0, self._clock.monotonic_ns())
+                self._empty_ns.keep(key, since_ns + interval_ns)
             raise
+
+
+def _digest(*parts: object) -> bytes:
+    return hashlib.sha256(ascii(parts).encode()).digest()[:8]
 
 
 def source_of(caller: CallerIdentity) -> str:

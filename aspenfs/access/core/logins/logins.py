@@ -16,7 +16,7 @@ from aspenfs.access.core.logins.failed_logins import FailedLogins
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.mounts import EngineMount, MountTable
-from aspenfs.access.core.request import JSON, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
+from aspenfs.access.core.request import JSON, NO_DATA, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.seams import Clock
@@ -38,12 +38,14 @@ class Logins:
         mount: EngineMount,
         caller: CallerIdentity,
         answer: Callable[[], Awaitable[SecretsResponse]],
+        path: str = "",
+        data: JSON = NO_DATA,
     ) -> SecretsResponse:
-        """Runs `answer` for a caller who has proved nothing yet.
+        """Runs `answer` for a caller who has sent `data` to `path`, and has proved nothing yet.
 
         Raises Overloaded if the caller has failed too often, and InvalidArgument for a `LoginRefusal`.
         """
-        with self._failures.attempt(mount.storage, caller):
+        with self._failures.attempt(mount.storage, caller, path, data):
             try:
                 return await answer()
             except LoginRefusal as refusal:
