@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from aspenfs.access.cli.requests import ask
+from aspenfs.access.cli.requests import ask, new_request
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
 
@@ -153,30 +153,18 @@ def link(settings: GlobalOptions, name: str, aliases: tuple[str, ...]) -> None:
 
     If such a login has had an entity with a generated name, that is merged into NAME, with its tokens.
     """
-    holders = {given: _by_alias(settings, given) for given in aliases}
     entity = _find(settings, name)
-    for given, holder in holders.items():
-        _check_free(settings, entity, given, holder)
-        if holder and holder["id"] != entity.get("id") and holder["name"] != f"entity_{holder['id'][:8]}":
-            raise Failure(
-                f"{given} belongs to {holder['name']}",
-                advice="if they are the same, merge them: `aspen secrets write identity/entity/merge`",
-            )
-        if holder and (holder["policies"] or holder["metadata"]) and holder["id"] != entity.get("id"):
-            raise Failure(
-                f"{given} belongs to {holder['name']}, whose policies and metadata a merge would drop",
-                advice=f"rename it: `aspen secrets write identity/entity/id/{holder['id']} name={name}`",
-            )
-    id_ = (entity or ask(settings, "update", "identity/entity", {"name": name})["data"])["id"]
     for given in aliases:
-        if not (holder := _by_alias(settings, given)):
-            accessor, alias = _alias(settings, given)
-            wanted = {"canonical_id": id_, "mount_accessor": accessor, "name": alias}
-            ask(settings, "update", "identity/entity-alias", wanted)
-        elif holder["id"] != id_:
-            wanted = {"to_entity_id": id_, "from_entity_ids": [holder["id"]]}
-            ask(settings, "update", "identity/entity/merge", wanted)
+        _check_free(settings, entity, given, _by_alias(settings, given))
+    wanted = [":".join(_alias(settings, given)) for given in aliases]
+    id_ = _edit(settings, "entity", name=entity.get("name", name), aliases=wanted)
     click.echo(f"{name} is {_printable(', '.join(_aliases(_entity(settings, id_))))}")
+
+
+def _edit(settings: GlobalOptions, kind: str, **changes: Any) -> str:
+    """Changes or creates an entity or a group in one transaction, and returns its id."""
+    with new_request("no handler"):
+        return str(ask(settings, "update", f"identity/{kind}/edit", changes)["data"]["id"])
 
 
 def _check_free(
@@ -235,22 +223,12 @@ def group(
     """Show the group NAME, or create or change it."""
     if alias and (add or remove):
         raise click.UsageError("a group has its members from --alias, or from --add and --remove")
-    known, changes = _lookup(settings, "group", name=name), dict[str, Any]()
-    accessor, claimed = _alias(settings, alias) if alias else ("", "")
-    if add or remove:
-        added, removed = ({_entity(settings, who)["id"] for who in some} for some in (add, remove))
-        changes["member_entity_ids"] = sorted({*known.get("member_entity_ids", ()), *added} - removed)
-        changes["type"] = "internal"
-    changes |= {"type": "external"} if alias else {}
-    changes |= {} if policies is None else {"policies": policies}
-    if changes:
-        ask(settings, "update", "identity/group", {"name": name, **changes})
+    if add or remove or alias or policies is not None:
+        added, removed = ([_entity(settings, who)["id"] for who in some] for some in (add, remove))
+        claim = alias and ":".join(_alias(settings, alias))
+        _edit(settings, "group", name=name, add_ids=added, remove_ids=removed, alias=claim, policies=policies)
     if not (known := _lookup(settings, "group", name=name)):
         raise Failure(f"there is no group {name!r}", advice="create it with --add, --alias or --policies")
-    if alias:
-        wanted = {"canonical_id": known["id"], "mount_accessor": accessor, "name": claimed}
-        ask(settings, "update", "identity/group-alias", {**wanted, "id": known["alias"].get("id", "")})
-        known = _lookup(settings, "group", name=name)
     members = sorted(_lookup(settings, "entity", id=id_)["name"] for id_ in known["member_entity_ids"])
     source = _aliases({"aliases": [known["alias"]] if known["alias"] else []})
     for label, values in {"members": members, "alias": source, "policies": known["policies"]}.items():

@@ -2,7 +2,8 @@
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import click
@@ -39,6 +40,17 @@ def ask(
     for warning in response["warnings"]:
         click.echo(f"aspen: {warning}", err=True)
     return response
+
+
+@contextmanager
+def new_request(refusal: str) -> Iterator[None]:
+    """Explains the failure of a request to which daemons up to release 0.3.0 answer with `refusal`."""
+    try:
+        yield
+    except Failure as failure:
+        if refusal in failure.message:
+            failure.advice = "the daemon is older than this command: upgrade it, and run `aspen restart`"
+        raise
 
 
 # The paths at which each write makes another version, key or credential.

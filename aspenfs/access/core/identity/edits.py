@@ -139,6 +139,59 @@ class IdentityEditor:
         self._draft.put(replace(heir, aliases=tuple(aliases), groups=tuple(sorted(groups)), merged=merged))
         return DONE
 
+    # --- the commands of `aspen identity`, which give aliases as ACCESSOR:NAME ---
+
+    async def link(self, data: JSON) -> SecretsResponse:
+        """Gives `aliases` to the entity `name`, and merges the generated entities that have them into it."""
+        id_ = await self._write_named(ENTITY, fields.text(data, "name"))
+        for given in dict.fromkeys(fields.texts(data, "aliases")):
+            accessor, _, name = given.partition(":")
+            self._check_alias(ENTITY, accessor, name)
+            found = await self._rows.by_alias(ENTITY, accessor, name)
+            if found is None:
+                await self.write_alias(
+                    ENTITY, {"canonical_id": id_, "mount_accessor": accessor, "name": name}
+                )
+            elif found.id != id_ and (holder := await self._draft.get(ENTITY, found.id)):
+                if holder.name != f"entity_{holder.id[:8]}":
+                    raise errors.InvalidArgument(
+                        f"{name!r} belongs to {holder.name}: if they are the same, merge them with "
+                        "`aspen secrets write identity/entity/merge`"
+                    )
+                if holder.policies or holder.metadata:
+                    raise errors.InvalidArgument(
+                        f"{name!r} belongs to {holder.name}, whose policies and metadata a merge would drop: "
+                        f"rename it with `aspen secrets write identity/entity/id/{holder.id} name=NAME`"
+                    )
+                await self.merge({"to_entity_id": id_, "from_entity_ids": [holder.id]})
+        return SecretsResponse(data={"id": id_})
+
+    async def edit_group(self, data: JSON) -> SecretsResponse:
+        """Adds and removes members of the group `name`, or sets its `alias`; and replaces its `policies`."""
+        name, alias = fields.text(data, "name"), fields.text(data, "alias", "")
+        added, removed = fields.texts(data, "add_ids"), fields.texts(data, "remove_ids")
+        if removed and not added and not self._index.named(GROUP, name[: NAME_BYTES_MAX + 1]):
+            raise errors.InvalidArgument(f"there is no group {name[:60]!r}, so nobody was removed")
+        kind = "internal" if added or removed else "external" if alias else ""
+        id_ = await self._write_named(GROUP, name, type=kind, policies=data.get("policies"))
+        for member_id in (*added, *removed):
+            member = await self._existing(ENTITY, member_id)
+            groups = {*member.groups} - {id_} if member_id in removed else {*member.groups, id_}
+            self._draft.put(replace(member, groups=tuple(sorted(groups))))
+        if alias:
+            accessor, _, claimed = alias.partition(":")
+            wanted = {"canonical_id": id_, "mount_accessor": accessor, "name": claimed}
+            former = (await self._existing(GROUP, id_)).aliases
+            await self.write_alias(GROUP, wanted | {"id": former[0].id if former else ""})
+        return SecretsResponse(data={"id": id_})
+
+    async def _write_named(self, kind: str, name: str, **data: Any) -> str:
+        """Changes or creates the entity or group `name`, and returns its id."""
+        if not name:
+            raise errors.InvalidArgument("name: is empty")
+        made = (await self.write(kind, {"name": name, **data})).data
+        return str(made["id"]) if made else self._index.named(kind, name)
+
     # --- aliases ---
 
     async def _alias(self, kind: str, id_: str) -> tuple[IdentitySubject, IdentityAlias] | None:
@@ -222,7 +275,7 @@ def check_fields(data: JSON) -> None:
         elif name == "disabled":
             fields.boolean(data, name)
         else:
-            (fields.texts if name == "policies" or "_ids" in name else fields.text)(data, name)
+            (fields.texts if name in ("policies", "aliases") or "_ids" in name else fields.text)(data, name)
 
 
 def _checked_name(kind: str, name: str) -> str:

@@ -45,6 +45,10 @@ class IdentityEngine:
             if is_alias:
                 return await self._edit(lambda editor: editor.delete_alias(kind, value))
             return await self._edit(lambda editor: editor.delete(kind, [self._id(kind, key, value)]))
+        if key == "edit":
+            return await self._edit(
+                lambda editor: (editor.link if kind == ENTITY else editor.edit_group)(data)
+            )
         if key == "merge":
             return await self._edit(lambda editor: editor.merge(data))
         if key == "batch-delete":

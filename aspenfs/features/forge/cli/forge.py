@@ -264,23 +264,20 @@ def set_(
     **given: Any,
 ) -> None:
     """Change settings of the repository NAME."""
-    wanted = given_options(**given)
-    if protect or unprotect:
-        rules = request(settings, "forge.show", name=name)["rules"]
-        for branch in unprotect:
-            kept = [rule for rule in rules if rule["refs"] != f"refs/heads/{branch}"]
-            if kept == rules:
-                raise Failure(f"{branch} is not protected", advice=f"`aspen forge show {name}` lists what is")
-            rules = kept
-        for text in protect:
-            branch, _, who = text.partition("=")
-            refs = f"refs/heads/{branch}"
-            if all(rule["refs"] != refs for rule in rules):
-                rules.append({"refs": refs})
-            rule = next(rule for rule in rules if rule["refs"] == refs)  # its approvals and checks stay
-            rule.update(who=who.split(",") if who else [], fast_forward=True)
-        wanted["rules"] = rules
-    found = request(settings, "forge.set", name=name, **wanted)
+    wanted, edits = given_options(**given), given_options(protect=protect, unprotect=unprotect)
+    try:
+        found = request(settings, "forge.set", name=name, **wanted, **edits)
+    except Failure as failure:
+        if not edits or "no field is called" not in failure.message:
+            raise
+        # Up to release 0.3.0 a daemon takes only the whole list of rules.
+        from dataclasses import asdict
+
+        from aspenfs.features.forge.core.policy import edit_rules, read_rules
+
+        with failures():
+            rules = edit_rules(read_rules(request(settings, "forge.show", name=name)["rules"]), edits)
+        found = request(settings, "forge.set", name=name, **wanted, rules=list(map(asdict, rules)))
     if as_json:
         print_json(found)
     else:

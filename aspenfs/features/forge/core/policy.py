@@ -24,6 +24,7 @@ from aspenfs.features.forge.core.scopes import CHECKS_PATH, PATH
 from aspenfs.features.forge.core.validation import check_choice, check_line
 from aspenfs.limits import KIB
 
+RULE_EDITS: Final = ("protect", "unprotect")  # settings that change single rules
 RULES_MAX: Final = 100
 PEOPLE_MAX: Final = 200
 APPROVALS_MAX: Final = 20
@@ -199,9 +200,33 @@ def _known(kind: type[RepositorySettings | RefRule], given: Mapping[str, Any]) -
 _Reader = Callable[[str, Any], Any]
 
 
+def edit_rules(former: Sequence[RefRule], wanted: Mapping[str, Any]) -> tuple[RefRule, ...]:
+    """Removes the rules of the branches `unprotect`, and then protects each BRANCH[=WHO,...] of `protect`."""
+    protect, unprotect = (_list(_edit, RULES_MAX, name, wanted.get(name, ())) for name in RULE_EDITS)
+    rules = [{field.name: getattr(rule, field.name) for field in fields(rule)} for rule in former]
+    for branch in unprotect:
+        if all(rule.refs != f"refs/heads/{branch}" for rule in former):
+            raise errors.InvalidArgument(f"{branch} is not protected: `aspen forge show` lists what is")
+        rules = [rule for rule in rules if rule["refs"] != f"refs/heads/{branch}"]
+    for text in protect:
+        branch, _, who = text.partition("=")
+        refs = f"refs/heads/{branch}"
+        if all(rule["refs"] != refs for rule in rules):
+            rules.append({"refs": refs})
+        rule = next(rule for rule in rules if rule["refs"] == refs)  # its approvals and checks stay
+        rule.update(who=who.split(",") if who else [], fast_forward=True)
+    return read_rules(rules)
+
+
+def _edit(where: str, given: Any) -> str:
+    return check_line(where, given, SETTINGS_BYTES_MAX)
+
+
 def change_settings(settings: RepositorySettings, wanted: Mapping[str, Any]) -> RepositorySettings:
     """Returns the settings with the wanted fields. A name that stays in its list keeps its owner."""
-    changes = _read_fields("", wanted, _SETTINGS)
+    changes = _read_fields("", {name: wanted[name] for name in wanted if name not in RULE_EDITS}, _SETTINGS)
+    if wanted.keys() & RULE_EDITS:
+        changes["rules"] = edit_rules(changes.get("rules", settings.rules), wanted)
     for role in changes.keys() & ROLES:
         changes[role] = _with_owners(changes[role], getattr(settings, role))
     if "rules" in changes:

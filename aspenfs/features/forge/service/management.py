@@ -112,7 +112,7 @@ METHODS: Final = audited_methods(
         "forge.create": SelfServiceMethod(_create, f"name {_SETTINGS}"),
         "forge.list": SelfServiceMethod(_list, "folder"),
         "forge.show": SelfServiceMethod(_show, "name"),
-        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS}"),
+        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS} protect unprotect"),
         "forge.policy": SelfServiceMethod(_policy, "name text expected"),
         "forge.rename": SelfServiceMethod(_rename, "name new_name"),
         "forge.delete": SelfServiceMethod(_delete, "name"),

@@ -95,6 +95,10 @@ def set_(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> 
     if not options.given(chosen):
         raise click.UsageError("give at least one setting")
     _change(settings, as_json, "configure", topic=name, **chosen)
+    if not as_json and options.given(chosen).keys() & {"publishers", "consumers"}:
+        found = _call(settings, "show", topic=name).result
+        lists = [(role, options.shown_users(found[role])) for role in ("publishers", "consumers")]
+        click.echo("\n".join(aligned(lists)))
 
 
 @topic.command()
