@@ -201,12 +201,3 @@ def test_a_share_that_is_typed_is_sent_and_not_shown(tmp_path: Path, monkeypatch
     assert "share 3 of 3" in printed
     assert "canary" not in printed
     assert ask.call_args.args[-1]["key"] == "canary"
-
-
-def test_allow_does_not_replace_a_policy_that_it_cannot_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ask = Mock(side_effect=Failure("permission denied", name="AccessDenied"))
-    monkeypatch.setattr("aspenfs.features.secrets.cli.access.ask", ask)
-    assert "permission denied" in Aspen(tmp_path)("secrets allow root secret/a", REFUSED)
-    ask.assert_called_once()

@@ -42,6 +42,8 @@ _FORMAT: Final = 1
 _NONCE: Final = bytes(12)
 _PAGE: Final = 256  # names read at a time
 
+GuardedChanges = tuple[Mapping[str, bytes | None], Mapping[str, int]]  # the arguments of a commit
+
 
 class StorageEntry(NamedTuple):
     """A decrypted row. `revision` is that of its last change, to pass to `EngineStorage.commit`."""
@@ -183,15 +185,23 @@ class SealedStorage:
     async def commit(
         self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
     ) -> int:
+        return await self.commit_together({self: (changes, expected or {})})
+
+    async def commit_together(self, parts: Mapping["SealedStorage", GuardedChanges]) -> int:
+        """Does what `commit` does for several mounts of the same secrets, in one transaction."""
         self._check_open()
-        for path, value in changes.items():
-            if value is not None and len(value) > VALUE_BYTES_MAX:
-                raise errors.TooLarge(f"{path}: {len(value)} bytes; {VALUE_BYTES_MAX} are possible")
-        compares = [compare_mod_revision(self._key(path), EQUAL, at) for path, at in (expected or {}).items()]
+        compares: list[Compare] = []
+        for storage, (changes, expected) in parts.items():
+            for path, value in changes.items():
+                if value is not None and len(value) > VALUE_BYTES_MAX:
+                    raise errors.TooLarge(f"{path}: {len(value)} bytes; {VALUE_BYTES_MAX} are possible")
+            compares += [compare_mod_revision(storage._key(path), EQUAL, at) for path, at in expected.items()]  # noqa: SLF001 – of this class
         while True:
             guards = self._keys.guards  # of the keyring whose term seals: no await before that is read
             try:
-                operations = await self._sealed(changes)
+                operations: list[Operation] = []
+                for storage, (changes, _) in parts.items():
+                    operations += await storage._sealed(changes)  # noqa: SLF001 – of this class
             except errors.Corrupt:  # a keyring without that term may have been loaded meanwhile
                 if await self._has_new_keyring(guards):
                     continue

@@ -21,6 +21,7 @@ from aspenfs.access.core.identity.rows import IdentityRows
 from aspenfs.access.core.logins.logins import Logins
 from aspenfs.access.core.logins.method import Fetch, MethodContext, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.logins.user_grants import UserGrants
 from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable, Tuning
 from aspenfs.access.core.policies.policy_store import PolicyStore
@@ -122,7 +123,7 @@ class UnsealedCore:
         self._fixed: Mapping[str, SecretsEngine] = {
             SYSTEM.storage: system_engine,
             TOKENS.storage: self.tokens,
-            USERS.storage: self.users,
+            USERS.storage: UserGrants(self.users, self.storage_of(USERS), self.policies, system),
             WRAPPING.storage: self.wrapping,
             LEASES.storage: self.leases,
             IDENTITY.storage: IdentityEngine(store, identities, self.mounts, self.logins.owners),

@@ -1,6 +1,7 @@
 """`aspen secrets` and `aspen audit` on a node alone, and the commands that such a node refuses."""
 
 import json
+import os
 import subprocess
 import time
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 from tests.support.mount.mounting import BIN, Mount
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
@@ -133,6 +135,29 @@ def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None
     aspen("secrets allow 4711 secret/")
     file = alone.mountpoint / "secrets/secret/deep/down"
     assert subprocess.check_output(["cat", file], user=4711, group=4711, extra_groups=[]) == b"1"
+    assert aspen("secrets allow 4711 secret/a --write --host other").splitlines() == [
+        *("4711 may read secret/", "4711 may write secret/a on other")
+    ]
+    assert aspen("secrets disallow 4711 secret/") == "4711 may write secret/a on other\n"
+    assert subprocess.call(["cat", file], user=4711, group=4711, extra_groups=[])
+
+
+def test_guard_closes_the_directory_of_the_keys_to_its_owner_too(alone: Mount, aspen: Aspen) -> None:
+    aspen("kv put /service/password hidden")
+    os.chown(directory := alone.mountpoint / "kv/%empty/service", 4711, 4711)
+    assert "no longer belongs to uid 4711" in aspen("secrets guard /service/")
+    assert wait_for(lambda: (directory.stat().st_uid, directory.stat().st_mode) == (0, 0o40700), 30)
+    aspen("kv put plain/a 1")
+    assert "write plain/ or %empty/plain/" in aspen("secrets guard /plain/", REFUSED)
+    assert "is a key" in aspen("secrets guard plain/a", REFUSED)
+
+
+def test_no_key_of_the_secrets_is_accepted_in_the_mount(alone: Mount, aspen: Aspen, tmp_path: Path) -> None:
+    (link := tmp_path / "link").symlink_to(alone.mountpoint / "files")
+    for command in ("opener add boot ", "replace-root ", f"replace-root {tmp_path}/shares --opener a="):
+        assert "inside a mount" in aspen(f"secrets {command}{link}/key", REFUSED)
+    assert not (link / "key").exists()
+    assert "inside the mount" in aspen(f"restart -o unseal={link}/key", REFUSED)
 
 
 @pytest.mark.parametrize("name", ["audited", "config/db", "data/db"])

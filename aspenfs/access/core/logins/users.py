@@ -11,6 +11,7 @@ exists from the start and gives uid 0 of every host all rights; it can be change
 """
 
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -28,7 +29,7 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.storage import EngineStorage, GuardedChanges
 
 ID_MAX: Final = (1 << 32) - 2  # the last one means "nobody given" to the kernel
 USERS_MAX: Final = 10_000
@@ -36,6 +37,7 @@ CHANGES_LISTED: Final = 32
 ATTEMPTS: Final = 3  # to add to the list of changes, before it is emptied instead
 _PAGE: Final = 500
 _CHANGED: Final = "changed"
+_FURTHER_GRANT: Final = re.compile(r"((?:user|group)-.+)\.grant-\d+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +56,11 @@ class UnixUser:
     def ids(self) -> tuple[int | None, int | None]:
         return self.uid, self.gid
 
+    @property
+    def holder(self) -> str:
+        """The name of its user, which further grants for other hosts share (`user_grants.py`)."""
+        return found[1] if (found := _FURTHER_GRANT.fullmatch(self.name)) else self.name
+
 
 ROOT_USER: Final = UnixUser(name="root", uid=0, policies=("root",))
 
@@ -64,7 +71,7 @@ def identity_by_rules(
     """Returns the identity of a process on the node `host`. `users` are the rules for its uid and its gid."""
     fitting = [user for user in users if any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)]
     policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
-    entity = min((user.name for user in fitting if user.uid is not None), default="")
+    entity = min((user.holder for user in fitting if user.uid is not None), default="")
     return CallerIdentity(
         name=f"uid {uid}", policies=tuple(policies), entity=entity, uid=uid, gid=gid, pid=pid
     )
@@ -98,7 +105,7 @@ class UnixUsers:
         await self._refresh()
         wanted = name.lower()
         found = [
-            user for user in self._users.values() if user.uid is not None and user.name.lower() == wanted
+            user for user in self._users.values() if user.uid is not None and user.holder.lower() == wanted
         ]
         return min(found, key=lambda user: (user.name != name, user.name), default=None)
 
@@ -164,7 +171,7 @@ class UnixUsers:
                 if known is not None:
                     await self._write(name, None)
                 return DONE
-        user = _changed(known or UnixUser(name=names.checked(name, "user name")), request.data)
+        user = changed_rule(known or UnixUser(name=names.checked(name, "user name")), request.data)
         if "root" in user.policies and "root" not in request.caller.policies:
             raise errors.InvalidArgument("policies: only who has root can give it")
         if known is None and len(self._users) >= USERS_MAX:
@@ -180,19 +187,30 @@ class UnixUsers:
         pass
 
     async def _write(self, name: str, user: UnixUser | None) -> None:
-        """Stores a rule, or deletes it if `user` is None. A deleted `root` leaves a tombstone, or the
-        built-in rule would return.
-        """
-        row = json.dumps(asdict(user) if user is not None else None).encode()
-        is_gone = user is None and name != ROOT_USER.name
-        rule = {f"user/{name}": None if is_gone else row}
         for _ in range(ATTEMPTS):
-            revision, changes = await self._changes()
-            listed = json.dumps([*changes, (revision, name)][-CHANGES_LISTED:]).encode()
+            rows, expected = await self.rows({name: user})
             with suppress(errors.Conflict):
-                await self._storage.commit({**rule, _CHANGED: listed}, {_CHANGED: revision})
+                await self._storage.commit(rows, expected)
                 return
-        await self._storage.commit({**rule, _CHANGED: b""})
+        await self._storage.commit({**rows, _CHANGED: b""})
+
+    @property
+    def revision(self) -> int:
+        """The revision of the last change of any rule."""
+        return changed.revision if (changed := self._storage.stat(_CHANGED)) else 0
+
+    async def rows(self, rules: Mapping[str, UnixUser | None], since: int | None = None) -> GuardedChanges:
+        """Returns the commit that stores rules, and deletes those that are None, unless any rule has changed
+        after the revision `since`. A deleted `root` leaves a tombstone, or the built-in rule would return.
+        """
+        revision, changes = await self._changes()
+        listed = [*changes, *((revision, name) for name in rules)][-CHANGES_LISTED:]
+        # The end of a list could cut several changes of one revision apart.
+        rows: dict[str, bytes | None] = {_CHANGED: json.dumps(listed).encode() if len(rules) == 1 else b""}
+        for name, user in rules.items():
+            is_gone = user is None and name != ROOT_USER.name
+            rows[f"user/{name}"] = None if is_gone else json.dumps(user and asdict(user)).encode()
+        return rows, {_CHANGED: revision if since is None else since}
 
 
 def _read(row: bytes) -> UnixUser | None:
@@ -200,7 +218,7 @@ def _read(row: bytes) -> UnixUser | None:
     return UnixUser(**value) if value is not None else None
 
 
-def _changed(user: UnixUser, data: JSON) -> UnixUser:
+def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
     unknown = data.keys() - {*UnixUser.__slots__}
     if unknown:
         raise errors.InvalidArgument(f"{min(unknown)} is unknown; a user has uid or gid, policies and hosts")

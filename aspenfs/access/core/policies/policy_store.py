@@ -48,6 +48,10 @@ class PolicyStore:
         """Validates and stores a policy. Raises InvalidArgument with the line and the cause if it
         is invalid.
         """
+        await self._storage.commit(self.rows(name, text))
+
+    def rows(self, name: str, text: str) -> dict[str, bytes | None]:
+        """Returns the rows that `write` would store, and raises its errors."""
         name = _normalized_name(name)
         if name == "root":
             raise errors.InvalidArgument("cannot update 'root' policy")
@@ -60,7 +64,7 @@ class PolicyStore:
                 "values of a parameter, or a template of metadata, aliases or groups: upgrade all members "
                 "first, or write the policy without these"
             )
-        await self._storage.commit({ROWS + name: text.encode()})
+        return {ROWS + name: text.encode()}
 
     async def delete(self, name: str) -> None:
         name = _normalized_name(name)

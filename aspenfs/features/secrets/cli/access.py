@@ -1,32 +1,32 @@
-"""`aspen secrets allow|guard|policy|opener|keygen`: the commands that grant access to secrets and to
-unsealing.
+"""`aspen secrets allow|disallow|guard|policy|opener|keygen`: the commands that grant access to secrets and
+to unsealing.
 """
 
 import grp
 import os
 import pwd
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask
+from aspenfs.access.cli.requests import ask, new_request
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.completion import SecretPath
+from aspenfs.features.secrets.cli.key_places import require_outside_mounts, warn_if_in_mount
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.host import user_files
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import HTTP_JSON_BYTES_MAX
 
-_READS: Final = ("read", "list")
-_WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
+_VERBS: Final = {"read, list": "read", "create, read, update, patch, delete, list": "write"}
 
 
 @click.command("allow")
@@ -42,23 +42,63 @@ def allow(
 ) -> None:
     """Let USER read the secrets at each PATH: those below it, if it ends with /.
 
-    USER is a user of this host or a uid, or a group as @NAME. What was allowed before stays. The rules are in
-    the policy user-USER, which `aspen secrets policy` shows.
+    USER is a user of this host or a uid, or @NAME for the processes whose primary group that is. What was
+    allowed before stays, on its own hosts. All grants of USER are printed afterwards.
     """
+    _change_grants(settings, "allow", user, paths, writes, hosts)
+
+
+@click.command("disallow")
+@click.argument("user")
+@click.argument("paths", nargs=-1, required=True, metavar="PATH...", type=SecretPath())
+@click.option("--write", "writes", is_flag=True, help="Only writing: USER can still read.")
+@click.option("--host", "hosts", multiple=True, metavar="NAME", help="Only on these hosts.")
+@click.pass_obj
+def disallow(
+    settings: GlobalOptions, user: str, paths: Sequence[str], writes: bool, hosts: Sequence[str]
+) -> None:
+    """Take back what `aspen secrets allow` has given USER at each PATH, and print the grants that are left.
+
+    Rights from other paths, groups and policies stay: `aspen access check` shows whether one applies.
+    """
+    _change_grants(settings, "disallow", user, paths, writes, hosts)
+
+
+def _change_grants(
+    settings: GlobalOptions, verb: str, user: str, paths: Sequence[str], writes: bool, hosts: Sequence[str]
+) -> None:
     name, kind, number = _numbers(user)
-    policy = f"{kind}-{name}".lower()
-    former = _known(settings, f"sys/policies/acl/{policy}").get("policy", "")
-    allowed = "".join(
-        f"{rule}\n" for path in paths for rule in _rules(settings, path, writes) if rule not in former
-    )
-    if allowed:
-        ask(settings, "update", f"sys/policies/acl/{policy}", {"policy": former + allowed})
-    rule = f"auth/unix/users/{policy}"
-    known = _known(settings, rule)
-    policies = {policy, *known.get("policies", ())}
-    data: dict[str, Any] = {"uid" if kind == "user" else "gid": number, "policies": sorted(policies)}
-    ask(settings, "update", rule, data | ({"hosts": list(hosts)} if hosts else {}))
-    click.echo(f"{user} may {'write' if writes else 'read'} {', '.join(paths)}")
+    data = {
+        verb: [place for path in paths for place in _policy_paths(settings, path)],
+        "uid" if kind == "user" else "gid": number,
+        "hosts": [host for given in hosts for host in given.split(",")] or ["*"],
+        "write": writes,
+    }
+    with new_request("allow is unknown"):
+        rules = ask(settings, "update", f"auth/unix/users/{kind}-{name}".lower(), data)["data"]["rules"]
+    lines, who = [], user if kind == "user" else f"{user}, as a primary group,"
+    for rule in rules:
+        where = "" if "*" in rule["hosts"] else f" on {', '.join(rule['hosts']) or 'no host'}"
+        lines += [f"{who} {right} {', '.join(some)}{where}" for right, some in _rights(rule["paths"]).items()]
+        lines += [f"{who} has the policy {policy}{where}" for policy in rule["policies"]]
+    click.echo("\n".join(lines) or f"{user} has no grants")
+
+
+def _rights(paths: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
+    """Groups the paths of a policy by their right, such as "may read", and spells them as `allow` does."""
+    rights: dict[str, list[str]] = {}
+    twins = {path: path.replace("/data/", "/metadata/", 1) for path in paths if "/data/" in path}
+    twins = {path: twin for path, twin in twins.items() if paths.get(twin) == paths[path]}
+    for path in (path for path in paths if path not in twins.values()):
+        words, shown = ", ".join(paths[path]), path.replace("/data/", "/", 1) if path in twins else path
+        right = "is denied" if "deny" in words else f"may {_VERBS.get(words, words or 'not use')}"
+        if right == "may read" and any(
+            wider.endswith("*") and path.startswith(wider[:-1]) and "update" in paths[wider]
+            for wider in paths
+        ):
+            right = "may read but not write"  # the most specific path of a policy decides
+        rights.setdefault(right, []).append(shown.replace("/*", "/"))
+    return rights
 
 
 def _numbers(user: str) -> tuple[str, str, int]:
@@ -75,26 +115,15 @@ def _numbers(user: str) -> tuple[str, str, int]:
         ) from None
 
 
-def _rules(settings: GlobalOptions, path: str, writes: bool) -> list[str]:
-    capabilities = ", ".join(f'"{word}"' for word in (_WRITES if writes else _READS))
+def _policy_paths(settings: GlobalOptions, path: str) -> list[str]:
     everything = "*" if path.endswith("/") else ""
     if path.split("/")[0] == "keys":
-        return [f'path "{path}{everything}" {{ capabilities = [{capabilities}] }}']
+        return [path + everything]
     secret = Secret.at(settings, path)
-    places = [
+    return [
         secret.api_path(kind).rstrip("/") + ("/" + everything if everything else "")
         for kind in (("data", "metadata") if secret.has_versions else ("data",))
     ]
-    return [f'path "{place}" {{ capabilities = [{capabilities}] }}' for place in places]
-
-
-def _known(settings: GlobalOptions, path: str) -> dict[str, Any]:
-    try:
-        return dict(ask(settings, "read", path)["data"])
-    except Failure as failure:
-        if failure.name != "NotFound":
-            raise
-        return {}
 
 
 @click.command("guard")
@@ -104,15 +133,17 @@ def _known(settings: GlobalOptions, path: str) -> dict[str, Any]:
 def guard(settings: GlobalOptions, prefix: str, remove: bool) -> None:
     """Close the directory PREFIX of kv/ to everybody but root.
 
+    PREFIX is how its keys begin: app/ and /app/ differ. The directory becomes root's, and stays so after
+    --remove.
+
     Users whom a policy allows `keys/PREFIX/…` find its keys below secrets/keys/: `aspen secrets allow ann
     keys/PREFIX/`.
     """
-    with failures(), settings.client() as client:
-        mountpoint = client.call("status").result["mountpoint"]
-        directory = Path(mountpoint, "kv", prefix.strip("/"))
-        directory.mkdir(parents=True, exist_ok=True)
-        directory.chmod(0o755 if remove else 0o700)
-    click.echo(f"kv/{prefix.strip('/')}/ is {'open to all' if remove else 'closed to all but root'}")
+    with new_request("kv.guard"), failures(), settings.client() as client:
+        done = client.call("kv.guard", prefix=os.fsencode(prefix), remove=remove).result
+    click.echo(f"{done['path']} is {'open to all' if remove else 'closed to all but root'}")
+    for warning in done["warnings"]:
+        click.echo(f"aspen: {warning}", err=True)
 
 
 @click.group("opener")
@@ -139,6 +170,8 @@ def opener_add(settings: GlobalOptions, name: str, file: str) -> None:
     """
     if file == "-":
         raise click.UsageError("FILE cannot be standard input: give a file, or the recipient age1…")
+    if not file.startswith("age1"):
+        require_outside_mounts(Path(file))
     with failures():
         recipient = file if file.startswith("age1") else _recipient(Path(file))
     known: Sequence[str] = ()
@@ -188,6 +221,7 @@ def keygen(file: Path) -> None:
     """Print the recipient of the age identity in FILE, which is made if there is none."""
     with failures():
         click.echo(_recipient(file))
+    warn_if_in_mount(file, "never use it for an opener, or for a file with an unseal_key")
 
 
 @opener.command("ls")

@@ -16,6 +16,7 @@ from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.features.secrets.cli.access import read_recipient, write_key_file
+from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.cli.secrets import read_shares
 from aspenfs.host import user_files
 
@@ -56,6 +57,7 @@ def replace_root(
         raise click.UsageError("FILE cannot be standard output: the shares are read back from it")
     recipients = _recipients(openers)
     status = ask(settings, "read", "sys/root-key")["data"]
+    require_outside_mounts(file)
     if not os.path.lexists(file):
         _write_shares(settings, file, shares, threshold)
     new, check = _read_shares(file, shares, threshold)
@@ -107,6 +109,8 @@ def _recipients(openers: Sequence[str]) -> Mapping[str, str]:
     for name, _, key in (opener.partition("=") for opener in openers):
         if key in ("", "-") or name in found:
             raise click.UsageError(f"--opener {name}: give each opener once, as NAME=FILE or NAME=age1…")
+        if not key.startswith("age1"):
+            require_outside_mounts(Path(key))
         with failures():
             found[name] = key if key.startswith("age1") else read_recipient(Path(key))
     return found

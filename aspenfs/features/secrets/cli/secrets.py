@@ -16,6 +16,7 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
+from aspenfs.features.secrets.cli.key_places import require_outside_mounts, warn_if_in_mount
 
 _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.kv",
@@ -47,6 +48,7 @@ COMMANDS: Final = {
     "sops": ("aspenfs.features.secrets.cli.sops", "sops", "Files encrypted with SOPS and age."),
     "opener": (_ACCESS, "opener", "Who can open hosts at their start, without shares."),
     "allow": (_ACCESS, "allow", "Let a user of this cluster's hosts read or write secrets."),
+    "disallow": (_ACCESS, "disallow", "Take back what allow has given."),
     "guard": (_ACCESS, "guard", "Close a directory of kv/ to all whom no policy allows."),
     "policy": (_ACCESS, "policy", "Policies: list, show, write, remove."),
     "read": (_API, "read", "Ask any path of Vault's API."),
@@ -87,6 +89,7 @@ def init(settings: GlobalOptions, shares: int, threshold: int, again: bool, as_j
     The shares are shown once, and kept nowhere. Give them to different people or places: after a restart,
     any THRESHOLD of them open the secrets again. Without them the secrets are lost.
     """
+    require_outside_mounts(sys.stdout)
     wanted = {"secret_shares": shares, "secret_threshold": threshold, **({"again": True} if again else {})}
     try:
         data = ask(settings, "update", "sys/init", wanted)["data"]
@@ -117,6 +120,7 @@ def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -
     Shares that are not typed are read from standard input, one a line. They are never taken from the
     command line, which every user of the host can see.
     """
+    warn_if_in_mount(sys.stdin, "replace these shares with `aspen secrets replace-root`")
     status = ask(settings, "read", "sys/seal-status")["data"]
     if reset:
         status = ask(settings, "update", "sys/unseal", {"reset": True})["data"]
@@ -169,6 +173,7 @@ def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool) -> N
     if undo:
         _undo_rekey(settings)
         return
+    require_outside_mounts(sys.stdout)
     ask(settings, "delete", "sys/rekey/init")
     wanted = {"secret_shares": shares, "secret_threshold": threshold, "require_verification": True}
     status = ask(settings, "update", "sys/rekey/init", wanted)["data"]

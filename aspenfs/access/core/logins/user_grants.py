@@ -1,0 +1,213 @@
+"""Adds and removes the paths of `aspen secrets allow`, each request in one transaction.
+
+A *grant* is a rule of auth/unix and a policy of the same name. A user has one for each set of hosts:
+user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule, and earlier releases enforce
+grants too. Lines that somebody has added to such a policy stay as they are.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from itertools import count
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.decision import Subject, decide
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.users import USERS_MAX, UnixUser, UnixUsers, changed_rule
+from aspenfs.access.core.policies import rules
+from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
+from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.storage import SealedStorage
+from aspenfs.state_machine.retry import Retry
+
+READS: Final = ("read", "list")
+WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
+_VERBS: Final = frozenset({"allow", "disallow"})
+
+
+class UserGrants:
+    """The engine of auth/unix. It serves writes with `allow` or `disallow`, and leaves the rest to `users`.
+
+    Either field lists paths of policies. The caller needs the rights to make the same changes one by one.
+    """
+
+    def __init__(
+        self, users: UnixUsers, user_rows: SealedStorage, policies: PolicyStore, policy_rows: SealedStorage
+    ) -> None:
+        self._users, self._user_rows = users, user_rows
+        self._policies, self._policy_rows = policies, policy_rows
+
+    async def exists(self, path: str) -> bool:
+        return await self._users.exists(path)
+
+    async def tidy(self, now_ns: int) -> None:
+        await self._users.tidy(now_ns)
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        data = request.data
+        if not (verbs := data.keys() & _VERBS):
+            return await self._users.handle(request)
+        verb, name = min(verbs), names.checked(request.path.partition("/")[2], "user name")
+        if other := data.keys() - {verb, "write", "uid", "gid", "hosts"}:
+            raise errors.InvalidArgument(f"{min(other)}: {verb} goes with uid or gid, hosts and write")
+        wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
+        if not _is_grant(replace(wanted, policies=[name.lower()])) or wanted.holder != name:
+            raise errors.InvalidArgument(
+                f"{verb}: needs a rule called user-NAME or group-NAME, in lower case"
+            )
+        if not wanted.hosts or not all(wanted.hosts):
+            raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
+        paths, writes = fields.texts(data, verb), fields.boolean(data, "write")
+        subject, retry = Subject(request.caller, await self._policies.acl(request.caller)), Retry()
+        while retry.attempt():
+            revision = self._users.revision
+            draft = _Draft(wanted, await self._users.all(), self._policy_rows)
+            await draft.load(subject)
+            if verb == "allow":
+                draft.allow(paths, WRITES if writes else READS, wanted.hosts)
+            else:
+                draft.disallow(paths, only_writes=writes)
+            with suppress(errors.Conflict):
+                await self._commit(subject, draft, revision)
+                return SecretsResponse(data={"rules": list(draft.described(subject))})
+
+    async def _commit(self, subject: Subject, draft: "_Draft", revision: int) -> None:
+        rows: dict[str, bytes | None] = {}
+        for name, rule in draft.changed.items():
+            text, former = draft.texts[name], draft.former.get(name)
+            action = SecretsOperation.UPDATE if text else SecretsOperation.DELETE
+            decide(subject, action, f"sys/policies/acl/{name}", data={"policy": text}).require()
+            rows |= self._policies.rows(name, text) if text else {ROWS + name: None}
+            action = SecretsOperation("delete" if rule is None else "update" if former else "create")
+            decide(subject, action, f"auth/unix/users/{name}", data=_fields(rule) if rule else {}).require()
+        if rows:
+            users = await self._users.rows(draft.changed, revision)
+            await self._user_rows.commit_together(
+                {self._user_rows: users, self._policy_rows: (rows, draft.expected)}
+            )
+
+
+class _Draft:
+    """One attempt to change the grants of the uid or gid of `wanted`.
+
+    `texts` are the policies of its grants, and `changed` has the rule of each changed grant, or None.
+    """
+
+    def __init__(self, wanted: UnixUser, users: Sequence[UnixUser], policy_rows: SealedStorage) -> None:
+        self._wanted, self._policy_rows = wanted, policy_rows
+        self.former = {user.name: user for user in users}
+        self.changed: dict[str, UnixUser | None] = {}
+        self.texts: dict[str, str] = {}
+        self.expected: dict[str, int] = {}
+
+    def _rules(self) -> list[UnixUser]:
+        known = sorted({**self.former, **self.changed}.items())
+        return [rule for _, rule in known if rule is not None and rule.ids == self._wanted.ids]
+
+    def _grants(self) -> list[UnixUser]:
+        return list(filter(_is_grant, self._rules()))
+
+    async def load(self, subject: Subject) -> None:
+        for rule in self.former.values():
+            if rule.holder == self._wanted.name and rule.ids != self._wanted.ids:
+                raise errors.InvalidArgument(
+                    f"the rule {rule.name} is for another uid or gid: give the number"
+                )
+        for grant in self._grants():
+            decide(subject, SecretsOperation.READ, f"sys/policies/acl/{grant.name}").require()
+            entry = await self._policy_rows.get(ROWS + grant.name)
+            self.texts[grant.name] = entry.value.decode() if entry else ""
+            self.expected[ROWS + grant.name] = entry.revision if entry else 0
+
+    def allow(self, paths: Sequence[str], capabilities: Sequence[str], hosts: Sequence[str]) -> None:
+        grant = next((one for one in self._grants() if {*one.hosts} == {*hosts}), None) or self._new(hosts)
+        text = self.texts.get(grant.name, "")
+        had = _capabilities(text)
+        if lines := [_line(path, capabilities) for path in paths if {*capabilities} - {*had.get(path, ())}]:
+            text += "\n" if text and not text.endswith("\n") else ""
+            self.texts[grant.name], self.changed[grant.name] = text + "".join(dict.fromkeys(lines)), grant
+
+    def _new(self, hosts: Sequence[str]) -> UnixUser:
+        """Returns a grant under a free name: a policy that has lost its rule must not come back with it."""
+        if len(self.former) >= USERS_MAX:
+            raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
+        name, numbers = self._wanted.name, count(2)
+        while name in self.former or name in self.changed or self._policy_rows.stat(ROWS + name):
+            name = names.checked(f"{self._wanted.name}.grant-{next(numbers)}", "user name")
+        self.expected[ROWS + name] = 0
+        return replace(self._wanted, name=name, policies=[name], hosts=sorted({*hosts}))
+
+    def disallow(self, paths: Sequence[str], *, only_writes: bool) -> None:
+        """Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named."""
+        kept: list[tuple[list[str], Sequence[str], Sequence[str]]] = []
+        missing, named = {*paths}, self._wanted.hosts
+        for grant in self._grants():
+            had = _capabilities(self.texts[grant.name])
+            found = [
+                path for path in paths if {*had.get(path, ())} - {"deny", *(READS if only_writes else ())}
+            ]
+            others = [host for host in grant.hosts if not any(fnmatchcase(host, one) for one in named)]
+            if found and (wider := [host for host in others if any(fnmatchcase(one, host) for one in named)]):
+                raise errors.InvalidArgument(
+                    f"{found[0]} is allowed on the hosts {wider[0]!r}: disallow it on all of those, and "
+                    "allow it again on some"
+                )
+            if found and len(others) < len(grant.hosts):
+                missing -= {*found}
+                self._remove(grant, found)
+                kept += [([path], had[path], others) for path in found if others]
+                kept += [(found, READS, grant.hosts)] if only_writes else []
+        if missing:
+            raise errors.InvalidArgument(
+                f"no grant allows exactly {'writing ' if only_writes else ''}{min(missing)} on these hosts, "
+                "so nothing was changed: `aspen access show USER` lists all rights"
+            )
+        for arguments in kept:
+            self.allow(*arguments)
+        for grant in self._grants():
+            if grant.name in self.changed and not self.texts[grant.name]:
+                policies = [policy for policy in grant.policies if policy != grant.name]
+                self.changed[grant.name] = replace(grant, policies=policies) if policies else None
+
+    def _remove(self, grant: UnixUser, paths: Sequence[str]) -> None:
+        gone = {_line(path, words).strip() for path in paths for words in (READS, WRITES)}
+        text = "".join(line for line in self.texts[grant.name].splitlines(True) if line.strip() not in gone)
+        if left := _capabilities(text).keys() & {*paths}:
+            raise errors.InvalidArgument(
+                f"the rule for {min(left)} was edited by hand: remove it with `aspen secrets policy put "
+                f"{grant.name} FILE`"
+            )
+        self.texts[grant.name], self.changed[grant.name] = text, grant
+
+    def described(self, subject: Subject) -> Iterator[JSON]:
+        """Yields the hosts of each rule, the capabilities of its grant by path, and its other policies."""
+        for rule in self._rules():
+            if not decide(subject, SecretsOperation.READ, f"auth/unix/users/{rule.name}").is_allowed:
+                continue
+            others = [policy for policy in rule.policies if policy != rule.name or not _is_grant(rule)]
+            paths = _capabilities(self.texts.get(rule.name, ""))
+            yield {"name": rule.name, "hosts": list(rule.hosts), "paths": paths, "policies": others}
+
+
+def _is_grant(rule: UnixUser) -> bool:
+    return rule.name.startswith(("user-", "group-")) and rule.name in rule.policies
+
+
+def _fields(rule: UnixUser) -> JSON:
+    number = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
+    return {**number, "policies": rule.policies, **({} if "*" in rule.hosts else {"hosts": rule.hosts})}
+
+
+def _line(path: str, capabilities: Sequence[str]) -> str:
+    return f"path {json.dumps(path, ensure_ascii=False)} {{ capabilities = {json.dumps(capabilities)} }}\n"
+
+
+def _capabilities(text: str) -> Mapping[str, Sequence[str]]:
+    bits: dict[str, int] = {}
+    for rule in rules.read(text):
+        bits[rule.path] = bits.get(rule.path, 0) | rule.allows
+    return {path: [word for word, bit in rules.CAPABILITIES.items() if bit & bits[path]] for path in bits}

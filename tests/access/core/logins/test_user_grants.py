@@ -1,0 +1,94 @@
+"""`allow` and `disallow` change exactly the paths and hosts that they name."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.logins.users import UnixUsers
+from aspenfs.access.core.unsealed import USERS
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.people import rule, suspend_commits
+
+RULE, POLICY = "auth/unix/users/user-ann", "sys/policies/acl/user-ann"
+
+
+async def change(secrets, token="", **data):
+    await secrets("update", RULE, {"uid": 7, **data}, token=token)
+
+
+async def rights(secrets):
+    """For the hosts x, y and z, the readable paths of "abcd"; the writable ones are capitals."""
+    opened, found = secrets.core.opened(), []
+    assert {one.name for one in await opened.users.all()} == {
+        one.name for one in await UnixUsers(opened.storage_of(USERS)).all()
+    }
+    for host in "xyz":
+        identity = await opened.users.identify(7, 7, None, host)
+        assert identity.entity in ("", "user-ann")
+        may = (await opened.policies.acl(identity)).capabilities
+        found.append("".join(p.upper() if "update" in may(p) else p for p in "abcd" if "read" in may(p)))
+    return found
+
+
+@in_trio
+async def test_each_grant_keeps_its_hosts_and_disallow_is_the_inverse():
+    secrets = await Secrets().init()
+    for data, expected in (
+        ({"allow": "a", "hosts": "x"}, ["a", "", ""]),
+        ({"allow": "b", "hosts": "y,z", "write": True}, ["a", "B", "B"]),
+        ({"allow": "c"}, ["ac", "Bc", "Bc"]),
+        ({"disallow": "b", "hosts": "y", "write": True}, ["ac", "bc", "Bc"]),
+        ({"disallow": "b", "hosts": "z"}, ["ac", "bc", "c"]),
+        ({"disallow": "a,b,c"}, ["", "", ""]),
+    ):
+        await change(secrets, **data)
+        assert await rights(secrets) == expected, data
+    assert (await secrets("list", "auth/unix/users")).data["keys"] == ["root"]
+    assert secrets.core.opened().policies.names() == ["default", "root"]
+
+
+@in_trio
+async def test_simultaneous_grants_and_removals_all_take_effect():
+    secrets = await Secrets().init()
+    await change(secrets, allow="a,b")
+    suspend_commits(secrets.store)
+    async with trio.open_nursery() as nursery:
+        for path, host in ("ax", "by"):
+            nursery.start_soon(partial(change, secrets, disallow=path))
+            nursery.start_soon(partial(change, secrets, allow="c", hosts=host))
+    assert await rights(secrets) == ["c", "c", ""]
+
+
+@in_trio
+async def test_a_request_that_cannot_be_met_exactly_changes_nothing():
+    secrets = await Secrets().init()
+    await change(secrets, allow="a")
+    await secrets("update", POLICY, {"policy": rule("b") + "# no line end"})
+    await change(secrets, allow="a")
+    tokens = [await secrets.token(rule(RULE, "update") + rule(POLICY, one)) for one in ("read", "update")]
+    revision = secrets.store.revision
+    for data, cause in (
+        ({"disallow": "a,d"}, "no grant allows exactly d"),
+        ({"disallow": "a", "hosts": "x"}, "on all of those"),
+        ({"disallow": "a,b"}, "edited by hand"),
+        ({"allow": "d", "uid": 8}, "another uid"),
+        ({"allow": "d", "host": "x"}, "host: "),
+        ({"allow": "d", "hosts": ""}, "hosts: "),
+        ({"allow": "d,*d"}, "at the end only"),
+        *(({"allow": "d", "token": token}, "permission denied") for token in tokens),
+    ):
+        with pytest.raises(errors.AspenError, match=cause):
+            await change(secrets, **data)
+    assert (secrets.store.revision, await rights(secrets)) == (revision, ["ab"] * 3)
+
+
+@in_trio
+async def test_a_new_grant_does_not_revive_the_policy_of_a_deleted_rule():
+    secrets = await Secrets().init()
+    await change(secrets, allow="a")
+    await secrets("delete", RULE)
+    await change(secrets, allow="b")
+    assert await rights(secrets) == ["b"] * 3
