@@ -232,6 +232,28 @@ def access_of_identities(node: FrozenNode) -> dict[str, Any]:
     }
 
 
+def check_rights_follow_their_owners(node: FrozenNode) -> None:
+    """Renames a person and a group, gives their names to others, and restores the policy of before."""
+    policy, old = node.mountpoint / "forge/team/art/policy.toml", node.facts["author_token"]
+    assert 'writers = ["@developers"]' in policy.read_text()
+    for kind, name in (("entity", "author"), ("group", "developers")):
+        node.vault(
+            f"identity/{kind}/id/{node.vault(f'identity/{kind}/name/{name}')['id']}", name=f"first-{name}"
+        )
+    node.vault(
+        "identity/group",
+        name="developers",
+        member_entity_ids=node.vault("identity/entity", name="author")["id"],
+    )
+    new = node.aspen("forge", "token", "author").decode().strip()
+    assert 'writers = ["@first-developers"]' in policy.read_text()
+    node.aspen("forge", "set", "team/art", "--writer", "root")
+    node.aspen("snapshot", "restore", "second", str(policy), "--overwrite")
+    push = "forge/team/art.git/info/refs?service=git-receive-pack"
+    assert [node.request(push, token)["status"] for token in (old, new)] == [200, 403]
+    assert node.request("forge/team/art.git/info/lfs/locks/verify", old, cursor="")["ours"]
+
+
 def snapshots_and_lfs(node: FrozenNode) -> dict[str, Any]:
     head = node.mountpoint / "forge/team/art/HEAD"
     found = {f"lfs {name} as a file": digest(head / name) for name in node.facts["lfs"]}
@@ -307,6 +329,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
         check_work_goes_on(node)
+        if commit == THIRD and IS_UNEXPIRED and source == "state":
+            check_rights_follow_their_owners(node)
         assert node.aspen("check").endswith(b"clean\n")
         assert "Traceback" not in node.new_log()
 
