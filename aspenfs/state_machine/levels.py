@@ -42,6 +42,8 @@ TIMED_DEDUP: Final = 5  # a client's last result stays for an hour, where older 
 SHARED_VALUES: Final = 5  # an old version in the history may leave out a value that its successor has
 ROOT_REPLACEMENT: Final = 5  # older releases would seal themselves, and keep the key of batch tokens
 ISSUER_PROXY: Final = 5  # a JWT mount may name a proxy, and older releases could not read its configuration
+FORMER_NAMES: Final = 5  # stored names follow their owner, where older releases would take them literally
+GROUPS_TTL: Final = 5  # memberships from a JWT expire, and older releases could not read that setting
 
 KNOWN: Final = 5  # the highest level that this release supports
 

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from aspenfs.access.core.identity.index import IdentityIndex, segment
 
-FORMER_NAMES: Final = 5  # the feature level
 DELETED: Final = "deleted:"  # before the name of a deleted owner; no caller has such a name
 ALIAS: Final = "alias/"  # before another name by which tokens have denoted a deleted entity
 _NAME_BYTES_MAX: Final = 256  # more than any name that is given up

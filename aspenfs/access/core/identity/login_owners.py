@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from aspenfs.access.core.identity.former_names import FORMER_NAMES
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit
 from aspenfs.access.core.logins.approle import AppRoles
@@ -17,7 +16,7 @@ from aspenfs.access.core.logins.jwt.method import JwtMethod
 from aspenfs.access.core.logins.method import Login, LoginRefusal
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import NOBODY, Person
-from aspenfs.state_machine.levels import LOGINS
+from aspenfs.state_machine.levels import FORMER_NAMES, LOGINS
 from aspenfs.state_machine.store import Store
 
 _USUAL_MOUNT: Final = "auth/approle"  # its roles have the first claim to the names approle:ROLE

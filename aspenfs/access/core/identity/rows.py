@@ -11,13 +11,14 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final, TypeVar
 
 from aspenfs import errors, limits
-from aspenfs.access.core.identity.former_names import ALIAS, FORMER_NAMES, FormerNames, rows_giving_up
+from aspenfs.access.core.identity.former_names import ALIAS, FormerNames, rows_giving_up
 from aspenfs.access.core.identity.index import CHANGED, TOKEN, UNIX, IdentityIndex, generated_name, segment
 from aspenfs.access.core.identity.ssh_keys import PersonalKey
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.digests import CredentialDigests
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.levels import FORMER_NAMES
 from aspenfs.state_machine.retry import Retry
 
 ENTITY: Final = "entity"

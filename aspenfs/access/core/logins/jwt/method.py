@@ -28,10 +28,9 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields
 from aspenfs.access.core.tokens.token_rows import Token
-from aspenfs.state_machine.levels import ISSUER_PROXY
+from aspenfs.state_machine.levels import GROUPS_TTL, ISSUER_PROXY
 from aspenfs.state_machine.retry import Retry
 
-GROUPS_TTL: Final = 5  # the feature level
 _CONFIG: Final = "config"
 _ROLES: Final = "role/"
 _A_ROLE: Final = "auth/jwt/role/{name}"
