@@ -404,8 +404,7 @@ class Node:
         }
         return ControlServer(
             partial(self.status.document, with_paths=True),
-            {method: ControlCommand(handler) for method, handler in handlers.items()},
-            *self.trees.control(),
+            *self.trees.control({method: ControlCommand(handler) for method, handler in handlers.items()}),
             release=installed.release(),
             has_leader=lambda: bool(store.consensus.replica.raft.leader),
         )

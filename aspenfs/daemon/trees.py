@@ -7,13 +7,15 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from aspenfs import errors, features
 from aspenfs.access.core.router import AccessCore
+from aspenfs.access.service.rights.ports import ResourceRights
+from aspenfs.access.service.rights.rpc import RightsMethods
 from aspenfs.access.service.rpc import audited
 from aspenfs.control.command import Command
 from aspenfs.events.core.decoder import EventDecoder
@@ -91,7 +93,16 @@ class Trees:
             *(record.control(*rest) for record, *rest in self._parts if record.control is not None),
         ]
         core = next((part for *_, part in self._parts if isinstance(part, AccessCore)), None)
-        return found if core is None else [audited(core, commands) for commands in found]
+        if core is None:
+            return found
+        given = self._resources
+        rights = RightsMethods(
+            core, cache(self._rights), given.node_names, admits_users=given.users is not None
+        )
+        return [*(audited(core, commands) for commands in found), rights.commands()]
+
+    def _rights(self) -> Sequence[ResourceRights]:
+        return [record.rights(*rest) for record, *rest in self._parts if record.rights is not None]
 
     def routes(self) -> "Sequence[BaseRoute]":
         """Returns the HTTP routes of all features."""

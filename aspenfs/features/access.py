@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from aspenfs import errors
 from aspenfs.features.options import MountOption
@@ -31,12 +31,13 @@ _LOGIN: Final = "aspenfs.access.cli.login"
 def _make(resources: Resources) -> AccessCore:
     import trio
 
+    from aspenfs.access.core.audit.acts import ACTIVITY, ADMIN
     from aspenfs.access.core.audit.records import TrailHeads
     from aspenfs.access.core.router import AccessCore
     from aspenfs.access.core.seal.cluster_unseal import ClusterUnseal
     from aspenfs.access.core.seal.state import Seal
     from aspenfs.access.core.system.status import NodeDescription
-    from aspenfs.access.service.audit.trail import DIRECTORY, AuditTrail
+    from aspenfs.access.service.audit.trail import ACT_FILE_BYTES, ACT_FILES_MAX, DIRECTORY, AuditTrail
     from aspenfs.access.service.fetch import HttpFetch
     from aspenfs.access.service.keyholder.client import KeyProcess
     from aspenfs.access.service.login_work import LoginWork
@@ -73,17 +74,32 @@ def _make(resources: Resources) -> AccessCore:
         login_work=LoginWork(),
         accounts=find_account,
     )
+    for kind in (ACTIVITY, ADMIN):
+        # Heads are rows of the secrets, for which a cluster without secrets may lack the feature level.
+        heads = TrailHeads(resources.store, kind, lambda: core.seal.config is not None)
+        directory = resources.directory / DIRECTORY / kind
+        core.acts.trails[kind] = AuditTrail(
+            directory, resources.clock, heads, file_bytes=ACT_FILE_BYTES, files_max=ACT_FILES_MAX, name=kind
+        )
     if core.seal.was_open:
         core.seal.begin_takeover(trio.Event())
     return core
 
 
 def _control(resources: Resources, core: AccessCore) -> Mapping[str, Command]:
+    from aspenfs.access.service.audit.search import AuditSearch
     from aspenfs.access.service.rpc import audit_commands, secrets_commands
     from aspenfs.control.command import Command
+    from aspenfs.control.keepalive import with_keepalive
 
+    search = with_keepalive(AuditSearch(core, resources.peers, resources.node_names).handle)
     check = Command(partial(_check, core))
-    return {**secrets_commands(core), **audit_commands(_trail(core)), "secrets.check": check}
+    return {
+        **secrets_commands(core),
+        **audit_commands(_trail(core), **_act_trails(core)),
+        "audit.search": Command(search, for_users=search),
+        "secrets.check": check,
+    }
 
 
 async def _check(core: AccessCore, call: Call) -> Mapping[str, int]:
@@ -113,7 +129,7 @@ def _figures(core: AccessCore) -> Mapping[str, int]:
 def _monitor(resources: Resources, core: AccessCore) -> Monitor:
     from aspenfs.access.service.monitor import SecretsMonitor
 
-    return SecretsMonitor(core.seal)
+    return SecretsMonitor(core.seal, list(_act_trails(core).values()))
 
 
 def _trail(core: AccessCore) -> AuditTrail:
@@ -121,6 +137,10 @@ def _trail(core: AccessCore) -> AuditTrail:
 
     assert isinstance(core.audit, AuditTrail)
     return core.audit
+
+
+def _act_trails(core: AccessCore) -> Mapping[str, AuditTrail]:
+    return cast("Mapping[str, AuditTrail]", core.acts.trails)
 
 
 def _problems(core: AccessCore) -> Sequence[ClusterProblem]:
@@ -177,10 +197,11 @@ async def _run(resources: Resources, core: AccessCore) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(seal_when_removed, core, resources.is_removed)
         nursery.start_soon(follow_root_key, core, resources.options.get("unseal"))
-        nursery.start_soon(_trail(core).run)
         nursery.start_soon(rechecks.run, core)
         nursery.start_soon(repeat, _DENIALS_S, publish_denials)
-        nursery.start_soon(copy_records, core, _trail(core).batches, _trail(core).copy_problems)
+        for trail in (_trail(core), *_act_trails(core).values()):
+            nursery.start_soon(trail.run)
+            nursery.start_soon(copy_records, core, trail.batches, _trail(core).copy_problems)
         while True:
             await trio.sleep(LOOK_S)
             try:
@@ -213,7 +234,8 @@ FEATURE: Final = Feature(
             "identity",
             "People and machines: list, link, disable.",
         ),
-        "audit": ("aspenfs.access.cli.audit", "audit", "Who has read and written secrets here."),
+        "access": ("aspenfs.access.cli.access", "access", "Who may do what: who, show, check."),
+        "audit": ("aspenfs.access.cli.audit", "audit", "Who has done what: search, tail, verify."),
         "login": (_LOGIN, "login", "Get a token from a cluster, for secrets and git."),
         "logout": (_LOGIN, "logout", "Revoke the token of a login."),
         "git-credential": (_LOGIN, "git_credential", "What git runs to get the token of a login."),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay quick
     from starlette.routing import BaseRoute
 
+    from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.check import ChunksOf, Problem
@@ -73,6 +74,7 @@ class Feature:
     `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
     `monitor`: warnings, and metrics with labels. `metric_prefix`: begins their names, in place of `name`.
+    `rights`: who may use its resources, for `aspen access`.
     `events`: turns changes of its rows into events; the feature must come before "events" in the list.
     """
 
@@ -98,6 +100,7 @@ class Feature:
     check: Callable[[Scannable], Iterable[Problem]] | None = None
     problems: Callable[[Any], Sequence[ClusterProblem]] | None = None
     events: Callable[[Resources, Any], EventDecoder] | None = None
+    rights: Callable[[Resources, Any], ResourceRights] | None = None
     figures: Callable[[Any], Mapping[str, int]] | None = None
     metric_prefix: str = ""
 

@@ -38,7 +38,7 @@ _LOOK_S: Final = 0.25  # between two looks for new records
 _CELL_CHARS_MAX: Final = 200
 _FINDINGS_MAX: Final = 100
 _IN_CLEAR: Final = ("sys/init", "sys/unseal", "sys/rekey/undo")  # recorded without the key for hashes
-_UNMOUNTED: Final = ("account", "cluster", "events", "exports", "forge", "kv", "topics")  # paths of policies
+_UNMOUNTED: Final = ("cluster", "etcd", "events", "exports", "forge", "forge-account", "topics")
 _KINDS: Final = ("data", "metadata", "subkeys", "delete", "undelete", "destroy")  # of paths of one secret
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from aspenfs import errors
 from aspenfs.access.core import routes
-from aspenfs.access.core.decision import UNRESTRICTED, Subject, decide
+from aspenfs.access.core.decision import UNRESTRICTED, Decision, Listed, Subject, decide
 from aspenfs.access.core.engine_types import SpecialPaths
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.policies.policy import Acl
@@ -59,17 +59,23 @@ class RequestTarget:
         caller: CallerIdentity = UNRESTRICTED.identity,
     ) -> None:
         """Raises AccessDenied unless the policies allow the request."""
-        if self.is_preflight:
-            return
         subject = Subject(caller, acl)  # it records nothing: the request has its own record
-        decide(
+        self.decide(subject, operation, data, wrap_ttl_s).require()
+
+    def decide(
+        self, subject: Subject, operation: SecretsOperation, data: JSON | None, wrap_ttl_s: int = 0
+    ) -> Decision:
+        if self.is_preflight or self.is_open:
+            return Decision(True, subject, operation, self._path, listed=Listed(True, "it needs no policy"))
+        found = decide(
             subject, operation, self._path, data=data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s
-        ).require()
-        if self._match is not None and self._match.route.path.startswith(routes.FOLDED):
+        )
+        if found.is_allowed and self._match is not None and self._match.route.path.startswith(routes.FOLDED):
             # role/ADMIN is the role admin, so a rule for role/* must not lead past one for role/admin.
             folded = "/".join([self.mount.path, *(part.strip() for part in self._below.lower().split("/"))])
-            if folded != self._path and not acl.has_capitals(self._path):
-                decide(subject, operation, folded, data=data, wrap_ttl_s=wrap_ttl_s).require()
+            if folded != self._path and not subject.acl.has_capitals(self._path):
+                return decide(subject, operation, folded, data=data, wrap_ttl_s=wrap_ttl_s)
+        return found
 
     @property
     def can_be_wrapped(self) -> bool:

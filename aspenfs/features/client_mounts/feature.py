@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
+    from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.control.command import Command
     from aspenfs.features.client_mounts.service.server import ClientServer
     from aspenfs.features.resources import Resources
@@ -25,10 +26,17 @@ def _control(resources: Resources, server: ClientServer) -> Mapping[str, Command
     return ExportControl(server).commands()
 
 
+def _rights(resources: Resources, server: ClientServer) -> ResourceRights:
+    from aspenfs.features.client_mounts.service.rights import ExportRights
+
+    return ExportRights(server.registry)
+
+
 FEATURE: Final = Feature(
     name="client_mounts",
     requires=("files", "kv", "access", "secrets", "snapshots"),
     make_service=_make_service,
+    rights=_rights,
     commands={
         "export": (
             "aspenfs.features.client_mounts.cli.export",

@@ -11,6 +11,7 @@ from aspenfs.features.record import Feature
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.check import Problem
@@ -114,12 +115,19 @@ def _events(resources: Resources, tree: ForgeTree) -> EventDecoder:
     return decoder(resources.store)
 
 
+def _rights(resources: Resources, tree: ForgeTree) -> ResourceRights:
+    from aspenfs.features.forge.web.rights import RepositoryRights
+
+    return RepositoryRights(_service(resources, tree))
+
+
 FEATURE: Final = Feature(
     name="forge",
     requires=("access", "secrets", "site"),
     make=_make,
     events=_events,
     chunks={KEYSPACE: chunks_of},
+    rights=_rights,
     commands={
         "account": (
             "aspenfs.features.forge.cli.account",

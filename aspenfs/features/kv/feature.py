@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
+    from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.kv.tree.tree import KVTree
@@ -55,11 +56,18 @@ def _events(resources: Resources, tree: KVTree) -> EventDecoder:
     return DECODER if tree.rights is None else DECODER._replace(shows=partial(shows_event, tree.rights))
 
 
+def _rights(resources: Resources, tree: KVTree) -> ResourceRights:
+    from aspenfs.features.kv.service.rights import LocalKeyRights
+
+    return LocalKeyRights(tree.rights, resources.uid)
+
+
 FEATURE: Final = Feature(
     name="kv",
     requires=("files", "access"),
     make=_make,
     events=_events,
+    rights=_rights,
     commands={
         "kv": ("aspenfs.features.kv.cli.kv", "kv", "Keys: get, put, delete, cas, ls, txn, watch, lease."),
         "lock": ("aspenfs.features.kv.cli.lock", "lock", "Run a command on one host at a time."),

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
+    from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.resources import Resources
     from aspenfs.features.secrets.tree.tree import SecretsTree
@@ -45,11 +46,19 @@ def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
     return decoder(tree.core)
 
 
+def _rights(resources: Resources, tree: object) -> ResourceRights:
+    from aspenfs.access.core.router import AccessCore
+    from aspenfs.features.secrets.service.rights import SecretRights
+
+    return SecretRights(resources.part(AccessCore))
+
+
 FEATURE: Final = Feature(
     name="secrets",
     requires=("access",),
     make=_make,
     events=_events,
+    rights=_rights,
     commands={
         "secrets": (
             "aspenfs.features.secrets.cli.secrets",

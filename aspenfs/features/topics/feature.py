@@ -10,6 +10,7 @@ from aspenfs.features.record import Feature, Monitor
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.control.command import Command
     from aspenfs.features.check import Problem
     from aspenfs.features.resources import Resources
@@ -111,11 +112,19 @@ def _monitor(resources: Resources, tree: TopicsTree) -> Monitor:
     return TopicsMonitor(tree.topics, resources.clock)
 
 
+def _rights(resources: Resources, tree: TopicsTree) -> ResourceRights:
+    from aspenfs.access.core.router import AccessCore
+    from aspenfs.features.topics.service.rights import TopicRights
+
+    return TopicRights(tree, resources.part(AccessCore))
+
+
 FEATURE: Final = Feature(
     name="topics",
     requires=("access", "site"),
     make=_make,
     chunks={b"q/": _chunks_of},
+    rights=_rights,
     commands={
         "topic": (
             "aspenfs.features.topics.cli.topic",

@@ -289,6 +289,13 @@ ENTRANCES = [
         ("git by a token for a name", "token", "", request(REFS + "upload-pack", proof="named token")),
         ("git by SSH key", "SSH key", "forge/web/ssh/session", ssh("SSH key")),
         ("git by SSH certificate", "SSH certificate", "", ssh("SSH certificate")),
+        (
+            "aspen access",
+            "uid with policies",
+            "access/service/rights/rpc",
+            call("access.check", name="root", action="read", path="forge/app"),
+        ),
+        ("aspen audit search", "uid with policies", "access", call("audit.search", name="root", count=1)),
         ("secrets/", "uid with policies", "secrets/tree/tree", file("secrets/secret/app")),
         (
             "account by socket",

@@ -25,7 +25,7 @@ _PATH_CHARS_MAX: Final = 512
 
 # A new method of these families is recorded, unless `_READING` has its verb.
 _ADMINISTRATION: Final = re.compile(
-    r"backup|kv\.compact|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
+    r"backup|kv\.(compact|guard)|tracker\.policy|topic\.(configure|create|delete|redrive|seek).*"
     r"|(account|ca|chunks|client|export|forge|hook|leader|member|pruning|quota|snapshot|ticket|trash)\..+"
 )
 _READING: Final = re.compile(

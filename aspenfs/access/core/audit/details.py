@@ -22,7 +22,7 @@ _OF_RIGHTS: Final = re.compile(
 _OF_ACTS: Final = re.compile(
     r"id|names?|new_name|paths?|to|act|member|client|user|of|topic|group|schedule|advertise|listen|addresses"
     r"|readers|contributors|writers|reporters|admins|rules|refs|who|reviewers|checks|branch|policy"
-    r"|settings|publishers|consumers|accessor|fingerprint"
+    r"|settings|publishers|consumers|accessor|prefix|title|read|write|ttl"
 )
 
 

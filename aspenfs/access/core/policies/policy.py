@@ -199,6 +199,19 @@ class Acl:
         limits = ", with conditions" if rule.has_conditions else ""
         return f'policy {", ".join(sorted(names))}: path "{rule.path}" {verdict}{limits}'
 
+    def listed(self) -> list[tuple[str, list[str], list[str]]]:
+        """Returns the merged rules: each path with its capabilities and the policies that name it."""
+        if self.is_root:
+            return [("*", ["root"], ["root"])]
+        return [
+            (
+                path,
+                [word for word, bit in CAPABILITIES.items() if rule.allows & bit],
+                sorted(dict(self._sources[path])),
+            )
+            for path, rule in sorted(self._rules.items())
+        ]
+
     def has_capitals(self, path: str) -> bool:
         """Whether the rule that applies to `path` has capital letters in its own path."""
         rule = self._find(path, listing=False)

@@ -129,7 +129,7 @@ class Tokens:
             raise errors.AccessDenied("permission denied: this token wraps an answer; unwrap it")
         if not addresses.allow(found.token.cidrs, remote):
             raise errors.AccessDenied("permission denied: the token is not for use from this address")
-        identity = await self._identity(found.token, shown, remote)
+        identity = await self.identity_of(found.token, shown, remote)
         if entry is not None:
             entry.identified(identity)
         check_enabled(identity.person)
@@ -137,7 +137,7 @@ class Tokens:
             await self._rows.use(found)
         return identity
 
-    async def _identity(self, token: Token, shown: str = "", remote: str = "") -> CallerIdentity:
+    async def identity_of(self, token: Token, shown: str = "", remote: str = "") -> CallerIdentity:
         person = await self.person_of(token)
         return CallerIdentity(
             name=f"token {token.accessor}" if token.accessor else f"batch token {token.display_name}",
@@ -160,7 +160,7 @@ class Tokens:
         found = await self._by_accessor(data) if name == "accessor" else (await self._named(data))[0]
         if found is None:
             raise errors.InvalidArgument("invalid token: it is unknown, expired or revoked")
-        identity = await self._identity(found.token)
+        identity = await self.identity_of(found.token)
         return CallerIdentity(name=identity.name) if identity.person.is_disabled else identity
 
     async def wrapper(self, shown: str, *, take: bool) -> Token | None:

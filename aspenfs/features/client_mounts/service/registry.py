@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.access.core.decision import decide
+from aspenfs.access.core.decision import Decision, Listed, Subject, decide
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.storage import EngineStorage
@@ -252,7 +252,7 @@ class Registry:
         except errors.AccessDenied as error:
             raise errors.AccessDenied(str(error).removeprefix("permission denied: ")) from None
         subject = await self._secrets.subject_of(identity)
-        is_allowed = decide(subject, SecretsOperation.READ, _admission_path(export)).is_allowed
+        is_allowed = decide_admission(subject, export).is_allowed
         if not is_allowed or (stored := await self.find(export)) is None:
             raise errors.AccessDenied(f"the export {export} is deleted, or this token may not use it")
         return Grant(stored, await self._name(identity), identity)
@@ -337,6 +337,10 @@ class Registry:
 def _client_row(value: bytes) -> tuple[str, str]:
     export, accessor, *_ = msgpack.unpackb(value)
     return export, accessor
+
+
+def decide_admission(subject: Subject, export: str, listed: Listed | None = None) -> Decision:
+    return decide(subject, SecretsOperation.READ, _admission_path(export), listed)
 
 
 def _admission_path(export: str) -> str:

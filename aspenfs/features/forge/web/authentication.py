@@ -22,6 +22,7 @@ from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.features.forge.core import scopes
+from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
@@ -101,9 +102,11 @@ class Visitor:
         try:
             repository = self.service.forge.follow(name)
             if self.may_read(repository):
+                record_read(repository.settings.name, self.who)
                 return repository
+            record_read(repository.settings.name, self.who, errors.AccessDenied)
         except errors.NotFound:
-            pass
+            record_read(name, self.who, errors.NotFound)
         self._require_credentials()
         raise errors.NotFound(
             f"there is no repository {name!r} that you may read: check the name, the repository's readers, "
@@ -200,12 +203,13 @@ async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> 
     if token is None:
         if peer.uid is not None:
             return Visitor(service, service.people.who(peer.uid, peer.gid))
-        return Visitor(service, Principal(NO_UID, frozenset((ANONYMOUS,)), host))
+        stranger = service.secrets.stranger(peer.remote)
+        return Visitor(service, Principal(NO_UID, frozenset((ANONYMOUS,)), host, subject=stranger))
     _require_open(service)
     authorizer = await service.secrets.admit(
         CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote), _PATH
     )
-    return await _admitted(service, authorizer, authorizer.identity.token or "batch")  # which has no accessor
+    return await admitted(service, authorizer, authorizer.identity.token or "batch")  # which has no accessor
 
 
 async def identify_key(service: ForgeService, fingerprint: str, remote: str = "") -> Visitor:
@@ -227,7 +231,7 @@ async def _identify_person(
     await service.forge.store.barrier()
     _require_open(service)
     authorizer = await service.secrets.admit_person(find, proof, CallerCredentials(remote=remote), _PATH)
-    return await _admitted(service, authorizer, proof)
+    return await admitted(service, authorizer, proof)
 
 
 def _require_open(service: ForgeService) -> None:
@@ -241,7 +245,7 @@ def _require_open(service: ForgeService) -> None:
         )
 
 
-async def _admitted(service: ForgeService, authorizer: Authorizer, accessor: str) -> Visitor:
+async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str) -> Visitor:
     identity, host = authorizer.identity, service.forge.host()
     if "root" in identity.policies:
         return Visitor(

@@ -15,7 +15,7 @@ from itertools import takewhile
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.decision import Decision, Listed, SubjectOfUser, decide, unrestricted
+from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUser, decide, unrestricted
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
@@ -124,11 +124,17 @@ class UserAccess:
     user is disabled, or denied the start of the range; that ends a watch too.
     """
 
-    def __init__(self, rights: KeyRights, user: LocalUser, keys: tuple[bytes, bytes] | None = None) -> None:
+    def __init__(
+        self,
+        rights: KeyRights,
+        user: LocalUser,
+        keys: tuple[bytes, bytes] | None = None,
+        subject: Subject | None = None,
+    ) -> None:
         self._rights, self._view, self._space, self._user = rights, rights.view, rights.space, user
         self._named = None if keys is None else _named_directory(*keys)
         self._verdicts: dict[tuple[bytes, int], bool] = {}
-        self.subject = rights.subjects(user.uid, user.gid)
+        self.subject = subject or rights.subjects(user.uid, user.gid)
         if keys is not None:
             self._decide(keys[0], _READ).require()
 

@@ -191,7 +191,9 @@ class TopicsTree(Tree):
         """Raises AccessDenied if the uid and gid that opened a file have since been disabled or denied."""
         if opener:
             act = ACCESS[place.kind].act
-            decide(self._subjects(*opener), *_request(place.topic, act, place.group, _verb(place))).require()
+            decide(
+                self._subjects(*opener), *policy_request(place.topic, act, place.group, _verb(place))
+            ).require()
 
     def _require(self, place: TopicPath, uid: int, gid: int, is_member: Callable[[int], bool]) -> None:
         place.find(self.topics)
@@ -219,7 +221,7 @@ class TopicsTree(Tree):
         else:
             advice = f"root lists who may, with `aspen topic set {topic} --{role} USER`"
             listed = Listed(False, f"uid {uid} may not {act} in topic {topic}: {advice}")
-        return decide(subject, *_request(topic, act, group, verb), listed)
+        return decide(subject, *policy_request(topic, act, group, verb), listed)
 
     def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind, group: str = "") -> None:
         """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if
@@ -383,7 +385,7 @@ def _verb(place: TopicPath) -> str:
     return place.kind.name.lower() if ACCESS[place.kind].mode & stat.S_IWUSR else "receive"
 
 
-def _request(topic: str, act: str | None, group: str, verb: str) -> tuple[SecretsOperation, str]:
+def policy_request(topic: str, act: str | None, group: str, verb: str) -> tuple[SecretsOperation, str]:
     """Returns the capability and the path that policies have for an act: those of the HTTP API."""
     below = act if act == "publish" else f"groups/{group}/{verb}" if group else "stream"
     return SecretsOperation.READ if below == "stream" else SecretsOperation.UPDATE, f"topics/{topic}/{below}"

@@ -180,6 +180,22 @@ def small(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", tmp_path], check=True)
 
 
+@pytest.mark.mount
+def test_a_trail_of_acts_leaves_a_scarce_disk_to_the_secrets_and_counts_what_it_loses(small: Path) -> None:
+    place, act = Place(small / "audit/admin"), AuditRecord("update", "cluster", uid=0)
+    trail = place.open(name="admin")
+    (small / "other").write_bytes(bytes(os.statvfs(small).f_bavail * os.statvfs(small).f_frsize))
+    trail.offer(act)
+    assert "left out: its disk is full" in trail.losses()[0].cause
+    (small / "other").unlink()
+    trail.offer(act)
+    assert (place.records()[-1]["left_out"], trail.losses()) == (1, [])
+    for _ in range(1000):
+        trail.offer(act)
+    assert (len(files(place.directory)), place.findings(trail.head.link)) == (2, [])
+
+
+@pytest.mark.mount
 def test_a_full_disk_is_announced_then_refuses_before_anything_is_done_and_recovers(small: Path) -> None:
     place = Place(small / "audit")
     trail = place.open()

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.branch_protection import (
     checks_key,
     read_checks,
@@ -101,12 +102,13 @@ async def change_refs(
         if one.name.startswith(FOR)
     }
     retry = retry_of("a ref")
-    while retry.attempt():
-        attempt = _Attempt(repository, who, now_ns, after)
-        plan = await attempt.plan(changes, proposals, merging, follows=True, closes=closes)
-        result = await repository.chunks.txn(plan.compares, plan.operations, {})
-        if result.succeeded:
-            break
+    with recorded_push(repository.settings.name, who, changes, act="git.merge" if merging else "git.push"):
+        while retry.attempt():
+            attempt = _Attempt(repository, who, now_ns, after)
+            plan = await attempt.plan(changes, proposals, merging, follows=True, closes=closes)
+            result = await repository.chunks.txn(plan.compares, plan.operations, {})
+            if result.succeeded:
+                break
     # The refs have changed, whatever happens now. A patch that stays open is settled by merging it.
     with suppress(errors.AspenError):
         for number, commit in attempt.closing.items():
@@ -131,7 +133,8 @@ async def check_refs(
         for one in changes
         if one.name.startswith(FOR)
     }
-    await attempt.plan(changes, proposals, None)
+    with recorded_push(repository.settings.name, who, changes, if_failed=True):
+        await attempt.plan(changes, proposals, None)
 
 
 def _values_after(changes: Sequence[RefChange]) -> dict[bytes, bytes | None]:

@@ -1,0 +1,124 @@
+"""`aspen access`: who may use a resource, what somebody holds, and why one action is allowed or refused."""
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, failures, print_json
+from aspenfs.console.table import print_table
+
+_ACTIONS: Final = ("read", "write", "list", "delete", "destroy", "propose", "admin")
+
+
+@click.group(
+    epilog=f"""\b
+Try:
+  aspen access who secret/app/db
+  aspen access show ann
+  aspen access check ann write forge/app
+
+\b
+PATH is a secret or another path of Vault's API, kv/KEY, forge/NAME, topics/NAME or exports/NAME.
+NAME is an entity, a local user, a client, a role such as approle:ci, or a token's accessor.
+
+{EXIT_CODES_HELP}"""
+)
+def access() -> None:
+    """Who may do what, and by which rule."""
+
+
+def _ask(settings: GlobalOptions, method: str, as_json: bool, **params: str) -> Any:
+    """Returns the daemon's answer. Prints its notes, and with `as_json` all of it."""
+    if any(os.fsencode(text).decode(errors="replace") != text for text in params.values()):
+        raise click.UsageError("names and paths must be UTF-8")
+    settings.is_for_users = True
+    with failures(), settings.client() as client:
+        answer = client.call(f"access.{method}", **params).result
+    if as_json:
+        print_json(answer)
+    for note in () if as_json else answer["notes"]:
+        click.echo(f"aspen: {note}", err=True)
+    return answer
+
+
+def _table(head: str, rows: Iterable[Sequence[str]], empty: str) -> None:
+    # People choose the names of their keys and tokens, which must not control the terminal.
+    print_table(head.split(), [[escape_bytes(cell.encode()) for cell in row] for row in rows], empty=empty)
+
+
+def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -> None:
+    """Prints one line for all actions that a credential has by one rule."""
+    lines: dict[tuple[str, str, str], dict[str, None]] = {}
+    for one in rights:
+        lines.setdefault((one[first], one["credential"], one["rule"]), {})[one["action"]] = None
+    rows = ((name, ",".join(actions), by, rule) for (name, by, rule), actions in sorted(lines.items()))
+    _table(f"{first.upper()} MAY WITH RULE", rows, empty)
+
+
+@access.command()
+@click.argument("path")
+@json_option
+@click.pass_obj
+def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
+    """List who may read or change PATH, and by which rule."""
+    answer = _ask(settings, "who", as_json, path=path)
+    if not as_json:
+        _print_rights(answer["rights"], "name", "nobody")
+
+
+@access.command()
+@click.argument("name")
+@json_option
+@click.pass_obj
+def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
+    """List the logins, tokens, keys, groups and rights of NAME."""
+    answer = _ask(settings, "show", as_json, name=name)
+    if as_json:
+        return
+    state = ", disabled" if answer["disabled"] else ""
+    click.echo(f"{answer['name']} ({'entity ' + answer['id'] if answer['id'] else 'no entity'}{state})")
+    groups = [*answer["groups"], *(f"{group} (local)" for group in answer["local_groups"])]
+    click.echo(f"groups: {', '.join(groups) or 'none'}\n")
+    held = answer["credentials"]
+    rows = (
+        (one["credential"], one["expires"][:19] + "Z" if one["expires"] else "-", ",".join(one["policies"]))
+        for one in held
+    )
+    _table("CREDENTIAL EXPIRES POLICIES", rows, "no credentials")
+    click.echo()
+    rules = {
+        (rule["path"], ",".join(rule["capabilities"]), ",".join(rule["policies"]))
+        for one in held
+        for rule in one["rules"]
+        if list(rule["policies"]) != ["default"] or not rule["path"].startswith(("sys/", "auth/token/"))
+    }
+    _table("PATH CAPABILITIES POLICY", sorted(rules), "no rules of policies")
+    click.echo()
+    _print_rights(answer["rights"], "path", "no repositories, topics or exports")
+
+
+@access.command()
+@click.argument("name")
+@click.argument("action", type=click.Choice(_ACTIONS), metavar="ACTION")
+@click.argument("path")
+@json_option
+@click.pass_obj
+def check(settings: GlobalOptions, name: str, action: str, path: str, as_json: bool) -> None:
+    """Explain whether NAME may do ACTION on PATH. The exit code is 1 if not.
+
+    ACTION is read or write; for secrets also list, delete or destroy, for keys delete, and for repositories
+    propose or admin.
+    """
+    answer = _ask(settings, "check", as_json, name=name, action=action, path=path)
+    if not as_json:
+        click.echo(f"{name} may {'' if answer['allowed'] else 'not '}{action} {path}")
+        rows = (
+            ("allowed" if one["allowed"] else "refused", one["credential"], one["way"], one["rule"])
+            for one in answer["decisions"]
+        )
+        _table("RESULT WITH BY RULE", rows, "none of its credentials is accepted for that")
+    if not answer["allowed"]:
+        raise SystemExit(EXIT_REFUSED)

@@ -1,0 +1,1 @@
+"""The answers of `aspen access`: who holds which credentials, and what those may do."""

@@ -1,0 +1,169 @@
+"""Lists the credentials of a cluster, each resolved to its subject by the code that resolves real callers."""
+
+import pwd
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
+from aspenfs.access.core.logins import names
+from aspenfs.access.core.logins.users import ID_MAX
+from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.service.rights.ports import Credential
+from aspenfs.host.accounts import find_account
+from aspenfs.host.local_user import LocalUser
+
+OTHER_USERS: Final = "any other local user"
+_ROLES: Final = {"approle": "role", "cert": "certs", "jwt": "role", "oidc": "role", "userpass": "users"}
+
+
+async def known_users(core: AccessCore) -> set[str]:
+    """Returns the users that this host lists, and the uids and @gids that entities and rules name."""
+    index, listed = IdentityIndex(core.store), await trio.to_thread.run_sync(pwd.getpwall)
+    found = {str(uid) for uid in (core.owner, ID_MAX, *(entry.pw_uid for entry in listed))}
+    found.update(index.account_of(id_) or index.name_of(id_).lower() for id_ in index.below(ENTITY))
+    for rule in await core.opened().users.all() if core.seal.is_open else ():
+        found.add(f"@{rule.gid}" if rule.uid is None else str(rule.uid))
+    return found
+
+
+async def all_credentials(core: AccessCore, hosts: Sequence[str], users: Iterable[str]) -> list[Credential]:
+    """Returns the credentials; on a sealed node only its local users. `hosts` are the members' names, and
+    `users` are the names, uids or @gids of the local users to include.
+    """
+    found = await _of_users(core, hosts, users)
+    found.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
+    if not core.seal.is_open:
+        return found
+    opened, entities = core.opened(), list[IdentitySubject]()
+    for id_ in IdentityIndex(core.store).below(ENTITY):
+        await trio.lowlevel.checkpoint()
+        if entity := await opened.people.rows.get(ENTITY, id_):
+            entities.append(entity)
+            for key in entity.ssh_keys:
+                person = await opened.people.of_key(key.fingerprint)
+                known = CallerIdentity(name=key.fingerprint, entity=person.name, person=person)
+                label = f"SSH key {key.fingerprint} ({key.title})"
+                found.append(Credential(entity.name, "ssh-key", label, await core.subject_of(known)))
+    for mount in list((await opened.mounts.table()).values()):
+        if mount.type in _ROLES:
+            found += await _of_logins(core, mount, entities)
+    for accessor in opened.tokens.rows.accessors():
+        await trio.lowlevel.checkpoint()
+        stored = await opened.tokens.rows.by_accessor(accessor)
+        if stored and names.INTERNAL_POLICY not in (token := stored.token).policies:
+            label = f"token {accessor} ({(token.meta or {}).get('name', token.display_name)})"
+            found.append(await _of_token(core, token, label, token.display_name))
+    return found
+
+
+async def _of_token(core: AccessCore, token: Token, label: str, unnamed: str) -> Credential:
+    known = await core.opened().tokens.identity_of(token)
+    own = "" if known.entity == "root" and "root" not in known.policies else known.entity  # it is inherited
+    label += f" from {', '.join(token.cidrs)}" if token.cidrs else ""
+    holder, subject = known.person.name or own or unnamed, await core.subject_of(known)
+    return Credential(holder, "token" if token.accessor else "login", label, subject, None, token.expires_ns)
+
+
+async def _of_logins(
+    core: AccessCore, mount: EngineMount, entities: Sequence[IdentitySubject]
+) -> list[Credential]:
+    """Returns the tokens that logins at an auth method would get."""
+    engine, folder, found = core.opened().mounts.engine(mount), _ROLES[mount.type], list[Credential]()
+    is_shared = mount.type not in ("userpass", "approle")  # one role admits many
+    by_role: dict[str, list[str]] = {}
+    for entity in entities:
+        if alias := entity.alias_in(mount.accessor):
+            last = alias.metadata.get("role" if folder == "role" else "cert_name", "")
+            by_role.setdefault(last if is_shared else alias.name, []).append(entity.id)
+
+    async def ask(operation: SecretsOperation, path: str) -> JSON:
+        await trio.lowlevel.checkpoint()
+        with suppress(errors.NotFound):
+            return (await engine.handle(SecretsRequest(operation, path))).data or {}
+        return {}
+
+    async def add(path: str, role: JSON, entity: str, unnamed: str, name: str = "") -> None:
+        token = Token(
+            accessor="",
+            policies=names.policies(
+                role.get("token_policies", ()), default=not role.get("token_no_default_policy")
+            ),
+            path=mount.path,
+            created_ns=core.clock.time_ns(),
+            named_ns=core.clock.time_ns(),
+            entity=name,
+            identity=entity,
+            cidrs=role.get("token_bound_cidrs") or (),
+        )
+        found.append(await _of_token(core, token, f"login {mount.path}/{path}", unnamed))
+
+    for name in (await ask(SecretsOperation.LIST, folder)).get("keys", ()):
+        path, alias_name, own = f"{folder}/{name}", name, ""
+        role = await ask(SecretsOperation.READ, path)
+        if mount.type == "approle":
+            alias_name, own = (
+                (await ask(SecretsOperation.READ, f"{path}/role-id")).get("role_id"),
+                f"approle:{name}",
+            )
+        ids = by_role.pop(alias_name, [])
+        for id_ in [*ids, ""] if is_shared or not ids else ids:
+            await add(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", own)
+    for id_ in (id_ for ids in by_role.values() for id_ in ids if is_shared):  # whose role is not known
+        await add("", {}, id_, "")
+    return found
+
+
+async def _of_users(core: AccessCore, hosts: Sequence[str], named: Iterable[str]) -> list[Credential]:
+    """Returns a credential for each local user, and one for each other set of policies on other hosts."""
+    is_open, found = core.seal.is_open, list[Credential]()
+    for user, name in (await trio.to_thread.run_sync(_local_users, set(named))).items():
+        await trio.lowlevel.checkpoint()
+        label = (
+            f"uid {user.uid}"
+            if user.uid != ID_MAX
+            else "its uid"
+            if user.gid == ID_MAX
+            else f"gid {user.gid}"
+        )
+        subjects = {
+            host: await core.user_subject(user.uid, user.gid, host)
+            if is_open
+            else core.local.subject(user.uid, user.gid)
+            for host in sorted({core.host(), *hosts})
+        }
+        alike: dict[tuple[str, ...], list[str]] = {}
+        for host, subject in subjects.items():
+            alike.setdefault((subject.identity.entity, *subject.identity.policies), []).append(host)
+        for some in alike.values():
+            subject, where = subjects[some[0]], f" on {', '.join(some)}" if len(alike) > 1 else ""
+            holder = subject.identity.person.name or name
+            found.append(
+                Credential(holder, "user", label + where, subject, user if core.host() in some else None)
+            )
+    return found
+
+
+def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
+    """Returns the ids and names of users of this host. It may wait for a directory service.
+
+    ID_MAX stands for a uid or gid that no rule names.
+    """
+    found = {}
+    for name in sorted(wanted):
+        if account := find_account(name):
+            found[LocalUser.of(account.uid, *(int(one) for one in account.groups if one.isdecimal()))] = (
+                account.name
+            )
+        elif name.isdecimal() and int(name) <= ID_MAX:
+            found[LocalUser.of(int(name), ID_MAX)] = OTHER_USERS if int(name) == ID_MAX else name
+        elif name.startswith("@") and name[1:].isdecimal() and int(name[1:]) < ID_MAX:
+            found[LocalUser.of(ID_MAX, int(name[1:]))] = name
+    return found

@@ -1,0 +1,50 @@
+"""The interface by which a feature answers `aspen access` for its resources (`Feature.rights`)."""
+
+from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
+
+from aspenfs.access.core.decision import Decision, Subject
+from aspenfs.host.local_user import LocalUser
+
+
+class Credential(NamedTuple):
+    """One way in which `holder` can prove who it is. `label` tells it from others of its kind.
+
+    `subject` has its policies. `user` is set for a local user of this host; its subject outside the secrets
+    is that of `AccessCore.local`.
+    """
+
+    holder: str
+    kind: Literal["user", "token", "login", "ssh-key", "anonymous"]
+    label: str
+    subject: Subject
+    user: LocalUser | None = None
+    expires_ns: int = 0
+
+    @property
+    def gives_token(self) -> bool:
+        return self.kind in ("token", "login")
+
+
+class ActionVerdict(NamedTuple):
+    """The decision on an `action` by one `way`. An action is possible if any of its ways is allowed."""
+
+    action: str
+    way: str
+    decision: Decision
+
+
+class ResourceRights:
+    """Asks the code that decides real requests. Paths are those of the mount, or exports/NAME."""
+
+    async def paths(self) -> Iterable[str]:
+        """Returns the resources for `aspen access show`, unless there can be millions."""
+        return ()
+
+    def users(self, path: str) -> Iterable[str]:
+        """Returns the users and @groups that a resource names, since a host may not list all of its own."""
+        return ()
+
+    async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
+        """Returns nothing for a path or credential that does not concern the feature. Raises NotFound."""
+        raise NotImplementedError

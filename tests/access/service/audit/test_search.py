@@ -1,0 +1,85 @@
+"""What a search finds in the files of a trail, and what the records of acts hold."""
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from aspenfs.access.core.audit.acts import ACTIVITY, ADMIN, REPEAT_NS, administering
+from aspenfs.access.core.audit.details import details_of, rights_in
+from aspenfs.access.core.audit.records import AuditRecord
+from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.service.audit.search import AuditQuery, read_page
+from aspenfs.access.service.audit.trail import files
+from aspenfs.features.forge.core.audit import record_read, recorded_push
+from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
+from tests.access.service.audit.place import Place
+from tests.support.forge.hosted import in_trio
+from tests.support.secrets.memory_trail import audited
+
+
+@in_trio
+async def test_each_file_has_its_own_paths_encrypted_and_no_token(tmp_path):
+    hashes, place = (await audited())[0].core.opened().path_hashes, Place(tmp_path)
+    hashed, trail = await hashes.load(), place.open(files_max=2)
+    for number in range(500):
+        trail.offer(
+            AuditRecord(
+                "read", hashed(("secret/é", "auth/token/lookup/x")[number % 2]), uid=70_000 + number % 3
+            )
+        )
+    kept = [one["record"] for one in place.records() if one.get("uid") == 70_001]
+    assert [file.read_text().count("encrypted_path") for file in files(tmp_path)] == [2, 2]
+    with files(tmp_path)[0].open("ab") as damaged:
+        damaged.write(b'70001 \xff\n["70001"]\n')
+    found, before = [], 10**6
+    while before:
+        page = read_page(tmp_path, AuditQuery("70001", (), "70001"), before, 7)
+        found, before = [*found, *map(json.loads, page["records"])], page["before"]
+    assert [one["record"] for one in found] == kept[::-1]
+    paths = {hashes.decrypt(one["path"], one["encrypted_path"]) for one in found}
+    assert paths == {"secret/é", "auth/token/lookup/..."}
+    assert hashes.decrypt(hashed("other"), found[0]["encrypted_path"]) == ""
+
+
+@in_trio
+async def test_git_needs_no_room_in_the_trail_of_secrets_and_only_its_reads_are_folded():
+    secrets, full = await audited()
+    core, written = secrets.core, []
+    core.acts.trails[ACTIVITY], full.is_full = Mock(offer=written.append), True
+    admitted = await core.admit(CallerCredentials(uid=0, gid=0), "forge")
+    who = ROOT_USER._replace(subject=admitted.subject)
+    for passed_ns in (0, 0, REPEAT_NS):
+        secrets.clock.advance_ms(passed_ns // 10**6)
+        record_read("app", who)
+        with recorded_push("app", who, [RefChange(b"refs/heads/a", None, b"1")]):
+            pass
+    assert [one.act[4:] for one in written] == ["read", "push", "push", "read", "push"]
+
+
+@pytest.mark.parametrize(
+    ("method", "params", "is_recorded"),
+    [
+        ("member.change", {}, True),
+        ("member.list", {}, False),
+        ("topic.publish", {}, False),
+        ("trash.keep", {"retention_ms": 0}, True),
+        ("trash.keep", {"retention_ms": None}, False),
+    ],
+)
+def test_only_calls_that_administer_are_recorded(method, params, is_recorded):
+    with administering(subject := Mock(), method, params):
+        pass
+    assert [call.args[0].act.trail for call in subject.record.call_args_list] == [ADMIN] * is_recorded
+
+
+def test_details_show_no_credential_and_no_name_of_a_secret():
+    given = {
+        "login": {"name": "x"},
+        "url": "s3://a:b@c",
+        "paths": [[b"secrets/secret/db", True], [b"kv/\xff", False]],
+    }
+    shown = {"login": "...", "url": "...", "paths": [["secrets/...", True], ["kv/\\xff", False]]}
+    assert json.loads(details_of(given)) == shown
+    assert rights_in("auth/userpass/users/a", {"password": 1234, "policies": "p"}) == '{"policies":"p"}'
+    assert rights_in("old/db", {"name": "a field of a secret"}) == ""

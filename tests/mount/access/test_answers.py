@@ -1,0 +1,292 @@
+"""`aspen access` and `aspen audit search` on a cluster. Really trying is the judge of both."""
+
+import json
+import os
+import random
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+
+from aspenfs import errors
+from tests.mount.access import entrances
+from tests.mount.access.entrances import REFS, acting_as, file, request, succeeds, users_socket
+from tests.mount.access.sites import AREAS, Person, Site
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.mount.bare_client import BareClient
+from tests.support.secrets.people import rule
+from tests.support.sizes import sized
+
+pytestmark = pytest.mark.mount
+SMALL_LOG = True
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with ExitStack() as stack:
+        site = Site(stack.enter_context)
+        site.admin.call("topic.create_group", topic="t", group="g")
+        yield site
+
+
+@pytest.fixture
+def site(shared):
+    for node in shared.cluster.living:
+        node.extend()
+    return shared
+
+
+def searched(site, words):
+    lines = Aspen(site.cluster[3].state)(f"audit search --json {words}").splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def acts(records):
+    return {(one.get("act", one["operation"]), one["path"], one["result"]) for one in records}
+
+
+def test_another_member_shows_what_a_person_has_done_with_git_by_every_way(site):
+    ann, bob = Person(site, "ann", 5201), Person(site, "bob", 5202)
+    site.admin.call("forge.set", name="app", writers=["ann"])
+    ways = request(REFS + "upload-pack"), entrances.ssh("SSH key"), entrances.git_by_path
+    for person, result in ((ann, "ok"), (bob, "AccessDenied")):
+        for way in (*ways, file(".snapshots/s/forge/app.git/HEAD")):
+            assert way(person)() == (person is ann)
+        records = [one for one in searched(site, person.name) if one["trail"] == "activity"]
+        assert {(one["path"], one["result"]) for one in records} == {("forge/app", result)}
+        proofs = {(one["act"], one["uid"], one["token"].startswith("SHA256:")) for one in records}
+        assert proofs - {("git.push", ann.uid, False)} == {
+            *(("git.read", None, is_key) for is_key in (False, True)),
+            *((act, person.uid, False) for act in ("git.read", "git.read_snapshot")),
+        }
+    [(ref, old, new)] = next(one for one in searched(site, "ann") if one.get("act") == "git.push")["details"][
+        "refs"
+    ]
+    assert (old, new) == (None, site.node.sh(f"git -C forge/app.git rev-parse {ref}").strip())
+
+    site.admin.call("forge.set", name="app", readers=["bob"])
+    assert not request(REFS + "receive-pack")(bob)()
+    assert not entrances.git_by_path(bob)()
+    assert not entrances.call("forge.delete", name="app")(bob)()
+    site.admin.write(f"identity/entity/id/{bob.id}", name="robert")
+    assert acts(searched(site, "robert")) >= {
+        ("git.push", "forge/app", "NotPermitted"),
+        ("git.push", "forge/app", "AccessDenied"),
+        ("forge.delete", "forge/app", "NotPermitted"),
+    }
+    site.admin.write("identity/entity", name="bob")
+    site.cluster[3].catch_up()
+    assert searched(site, "bob") == []
+
+
+def test_acts_of_administration_are_recorded_without_their_credentials(site, tmp_path):
+    aspen = Aspen(site.cluster[1].state)
+    ticket = site.admin.call("ticket.create", ttl_s=60)["ticket"]
+    site.admin.call("ticket.revoke", ticket=ticket)
+    for command in ("forge create old", "forge set old --reader anonymous", f"backup {tmp_path}/backup"):
+        aspen(command)
+    site.admin.call("forge.delete", name="old")
+    records = [json.loads(line) for line in aspen("audit tail --trail admin -n 6").splitlines()]
+    expected = "ticket.create ticket.revoke forge.create forge.set backup forge.delete"
+    assert [(one["act"], one["uid"], one["result"]) for one in records] == [
+        (act, 0, "ok") for act in expected.split()
+    ]
+    assert records[3]["details"]["readers"] == ["anonymous"]
+    assert ticket not in json.dumps(records)
+    assert len(aspen("audit tail --path forge/old").splitlines()) == 3
+    assert aspen("audit hash topics/t/publish").startswith("hmac-sha256:")
+    assert "forge.delete" in aspen("audit search root --since 1h")
+    assert "no records" in aspen("audit search root --until 2001-01-01")
+    assert "none is missing" in aspen("audit verify")
+    [path] = (site.cluster[1].state / "audit/admin").iterdir()
+    path.write_text(path.read_text().replace("anonymous", "colleague"))
+    assert f"{path}:" in aspen("audit verify", REFUSED)
+
+
+def test_an_auditor_needs_a_policy_and_reads_only_the_paths_that_it_allows(site):
+    cay, auditor = Person(site, "cay", 5203), Person(site, "auditor", 5204)
+    assert file("secrets/secret/app")(cay)()
+    assert not request("/v1/secret/data/gone")(cay)()
+    assert "secret/data" not in Aspen(site.node.state)("audit tail -n 1000")
+    client, policy = users_socket(auditor), partial(site.admin.write, "sys/policy/auditor")
+    site.admin.write(f"identity/entity/id/{auditor.id}", policies="auditor")
+
+    def paths():
+        pages = client.call("audit.search", name="cay").items
+        return {json.loads(text)["path"] for page in pages for text in page or ()} & {
+            "secret/data/app",
+            "secret/data/gone",
+        }
+
+    policy(policy=rule("sys/*", "read"))
+    for method in ("audit.search", "access.show"):
+        with pytest.raises(errors.AccessDenied, match="read and sudo"):
+            client.call(method, name="cay")
+    policy(policy=rule("sys/audit-records", "read", "sudo") + rule("secret/data/app"))
+    assert paths() == {"secret/data/app"}
+    policy(policy=rule("sys/audit-records", "read", "sudo", "list"))
+    assert paths() == {"secret/data/app", "secret/data/gone"}
+
+
+def test_the_commands_name_holders_credentials_and_rules(site):
+    aspen, dee = Aspen(site.node.state), Person(site, "dee", 5205)
+    host = searched(site, "dee")[0]["member"]  # where she has logged in
+    site.admin.write("identity/group", name="team", member_entity_ids=[dee.id])
+    site.admin.call("forge.set", name="app", readers=["@team"])
+    site.admin.write("sys/auth/approle", type="approle")
+    site.admin.write("auth/approle/role/ci", token_policies="work")
+    site.admin.write("auth/unix/users/web", gid=5300, policies="work", hosts=host)
+    for path in ("secret/app", "secret/data/app", "secrets/secret/app"):
+        rights = json.loads(aspen(f"access who {path} --json"))["rights"]
+        readers = {(one["name"], one["credential"]) for one in rights if one["way"] == "read secret/data/app"}
+        assert readers >= {
+            ("dee", "uid 5205"),
+            ("dee", "login auth/userpass/users/dee"),
+            ("approle:ci", "login auth/approle/role/ci"),
+            ("@5300", f"gid 5300 on {host}"),
+        }
+        assert not dict(readers).keys() & {"nobody", "anonymous"}
+    shown = json.loads(aspen("access show dee --json"))
+    assert sorted(one["kind"] for one in shown["credentials"]) == [
+        "login",
+        "ssh-key",
+        "token",
+        "token",
+        "token",
+        "user",
+    ]
+    assert (shown["groups"], {one["path"] for one in shown["rights"]}) == (
+        ["team"],
+        {"forge/app", "topics/t", "exports/e"},
+    )
+    assert 'policy work: path "forge*" allows' in aspen("access who forge/app")
+    assert "secret/*" in (text := aspen("access show dee"))
+    assert dee.token not in text
+    assert "export e has kv/open" in aspen("access check e write kv/open/key")
+    for command, said in (
+        ("check dee write forge/app", "not among the admins or writers"),
+        ("show nobody-at-all", "nobody is called"),
+        ("who forge/none", "no repository"),
+        ("who none/app", "no secrets engine"),
+        ("who files/a", "modes decide"),
+    ):
+        assert said in aspen(f"access {command}", REFUSED)
+
+
+# --- `check` against really trying ---
+
+
+def written(path):
+    def probe(person):
+        with acting_as(person.uid):
+            return succeeds((person.site.node.mountpoint / path).write_bytes, b"v\n")
+
+    return lambda person: partial(probe, person)
+
+
+def either(*ways):
+    return lambda person: lambda: any(way(person)() for way in ways)
+
+
+def mounted(person):
+    site = person.site
+
+    def attach():
+        BareClient(site.loop, site.address, site.export._replace(token=person.token)).close()
+
+    return partial(succeeds, attach)
+
+
+TRIES = [
+    *(("read", f"secret/{name}", "user", file(f"secrets/secret/{name}")) for name in ("app", "a/b")),
+    *(("read", f"secret/{name}", "token", request(f"/v1/secret/data/{name}")) for name in ("app", "a/b")),
+    ("write", "secret/a/b", "token", request("/v1/secret/data/a/b", {"data": {"value": "v"}})),
+    ("write", "secret/a/b", "user", written("secrets/secret/a/b")),
+    ("list", "secret/a", "token", request("/v1/secret/metadata/a?list=true")),
+    ("read", "kv/some/key", "user", either(file("kv/some/key"), file("secrets/keys/some/key"))),
+    ("write", "kv/some/key", "user", either(written("kv/some/key"), written("secrets/keys/some/key"))),
+    ("read", "kv/open/key", "user", file("kv/open/key")),
+    ("read", "kv/some/key", "token", request("/v1/keys/some/key")),
+    ("read", "forge/app", "user", file("forge/app.git/HEAD")),
+    ("write", "forge/app", "user", entrances.git_by_path),
+    ("admin", "forge/app", "token", request("/api/v1/forge/set", {"name": "app", "description": "d"})),
+    ("read", "forge/app", "token", request(REFS + "upload-pack")),
+    ("read", "forge/app", "personal", request(REFS + "upload-pack", proof="personal token")),
+    ("read", "forge/app", "ssh-key", entrances.ssh("SSH key")),
+    ("propose", "forge/app", "token", request(REFS + "receive-pack")),
+    ("write", "topics/t", "user", written("topics/t/publish")),
+    ("write", "topics/t", "token", request("/api/v1/topics/t/publish", {"messages": [{"payload": "m"}]})),
+    ("read", "topics/t", "token", request("/api/v1/topics/t/groups/g/receive", {"wait_ms": 0})),
+    ("read", "exports/e", "token", mounted),
+]
+LABELS = {"user": "uid ", "token": "(userpass-", "personal": "(personal)", "ssh-key": "SSH key"}
+RULE_PATHS = (
+    *AREAS,
+    "secret/data/app",
+    "secret/+/a/*",
+    "forge/app",
+    "topics/t/publish",
+    "keys/some/*",
+    "exports/e",
+)
+CAPABILITIES = ["deny"], ["read"], ["read", "list"], ["update"], *[["read", "update", "list", "sudo"]] * 3
+
+
+def shuffle_rights(site, people, chance):
+    def some(items, share=0.4):
+        return [item for item in items if chance.random() < share]
+
+    admin, names = site.admin, [*(one.name for one in people), "@crew"]
+    for policy in "pqr":
+        rules = (rule(path, *chance.choice(CAPABILITIES)) for path in ["other", *some(RULE_PATHS)])
+        admin.write(f"sys/policy/{policy}", policy="".join(rules))
+    admin.write(
+        "identity/group/name/crew", policies=some("pqr"), member_entity_ids=[one.id for one in some(people)]
+    )
+    for one in people:
+        admin.write(
+            f"identity/entity/id/{one.id}", policies=some("pqr", 0.6), disabled=chance.random() < 0.15
+        )
+    roles = {role: some(names, 0.25) for role in ("contributors", "writers", "admins")}
+    admin.call("forge.set", name="app", readers=some([*names, "anonymous"], 0.25), **roles)
+    admin.call("topic.configure", topic="t", publishers=some(f"uid:{one.uid}" for one in people))
+    for path, modes in (("kv/some", (0o755, 0o711, 0o700)), ("kv/some/key", (0o600, 0o644, 0o666, 0o200))):
+        os.chown(site.node.mountpoint / path, chance.choice(people).uid, 0)
+        os.chmod(site.node.mountpoint / path, chance.choice(modes))
+    site.node.catch_up()
+
+
+def test_check_agrees_with_really_trying_for_random_people_and_paths(site, monkeypatch):
+    people, outcomes = [Person(site, f"p{uid}", uid) for uid in range(5210, 5213)], set()
+    site.admin.write("secret/data/a/b", data={"value": "v"})
+    site.node.sh("mkdir kv/some; echo v > kv/some/key")
+    wrong = []
+    for seed in range(sized(4, long=40)):
+        for node in site.cluster.living:
+            node.extend()
+        shuffle_rights(site, people, chance := random.Random(seed))
+        for action, path, kind, way in TRIES:
+            person = chance.choice(people)
+            answer = site.server.call("access.check", name=person.name, action=action, path=path)
+            rows = [one for one in answer["decisions"] if LABELS[kind] in one["credential"]]
+            with ExitStack() as connections:
+                monkeypatch.setattr(site, "keep", connections.enter_context)
+                is_served = way(person)()
+            if not rows or is_served != any(one["allowed"] for one in rows):
+                wrong.append((seed, action, path, kind, is_served, [one["rule"] for one in rows]))
+            outcomes.add((path.partition("/")[0], is_served))
+    assert not wrong, "\n".join(map(str, wrong))
+    assert len(outcomes) == 10, "each kind of resource was both served and refused"
+
+
+def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
+    eve, aspen = Person(site, "eve", 5220), Aspen(site.node.state)
+    site.admin.call("forge.set", name="app", writers=["eve"])
+    site.server.write("sys/seal")
+    assert entrances.git_by_path(eve)()
+    assert "this node is sealed" in aspen("access check eve write forge/app")
+    assert "sealed" in aspen("access who secret/app", REFUSED)
+    site.cluster[3].kill()
+    said = aspen("audit search eve", REFUSED)
+    assert "git.push" in said
+    assert "some members are missing" in said
