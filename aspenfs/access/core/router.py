@@ -105,7 +105,7 @@ class AccessCore:
         self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
         self._opened: tuple[bytes, UnsealedCore] | None = None
         self._hashed: Callable[[str], str] | None = None
-        self.acts = ActRecorder(clock)
+        self.acts = ActRecorder(clock, owner)
         self.local = LocalSubjects(store, clock, host, owner, accounts, self._record)
         self.sessions: set[OpenSession] = set()
         self.denials = Denials(store, self.opened)
@@ -188,13 +188,13 @@ class AccessCore:
         else:
             shown = path
         with self._entry(caller, operation, shown) as entry:
-            if details := rights_in(path, data):
-                entry.add(details=details)
             if path in _SEALED:
                 response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
             else:
                 response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
             entry.answered(response)
+            if details := rights_in(path, data):  # not for a refusal, whose size a stranger would choose
+                entry.add(details=details)
             return response
 
     def _entry(

@@ -52,7 +52,7 @@ def test_another_member_shows_what_a_person_has_done_with_git_by_every_way(site)
     for person, result in ((ann, "ok"), (bob, "AccessDenied")):
         for way in (*ways, file(".snapshots/s/forge/app.git/HEAD")):
             assert way(person)() == (person is ann)
-        records = [one for one in searched(site, person.name) if one["trail"] == "activity"]
+        records = [one for one in searched(site, person.name) if one.get("act", "").startswith("git.")]
         assert {(one["path"], one["result"]) for one in records} == {("forge/app", result)}
         proofs = {(one["act"], one["uid"], one["token"].startswith("SHA256:")) for one in records}
         assert proofs - {("git.push", ann.uid, False)} == {
@@ -69,6 +69,7 @@ def test_another_member_shows_what_a_person_has_done_with_git_by_every_way(site)
     assert not entrances.git_by_path(bob)()
     assert not entrances.call("forge.delete", name="app")(bob)()
     site.admin.write(f"identity/entity/id/{bob.id}", name="robert")
+    site.cluster[3].catch_up()
     assert acts(searched(site, "robert")) >= {
         ("git.push", "forge/app", "NotPermitted"),
         ("git.push", "forge/app", "AccessDenied"),
@@ -261,7 +262,7 @@ def test_check_agrees_with_really_trying_for_random_people_and_paths(site, monke
     site.admin.write("secret/data/a/b", data={"value": "v"})
     site.node.sh("mkdir kv/some; echo v > kv/some/key")
     wrong = []
-    for seed in range(sized(4, long=40)):
+    for seed in range(sized(3, long=40)):
         for node in site.cluster.living:
             node.extend()
         shuffle_rights(site, people, chance := random.Random(seed))

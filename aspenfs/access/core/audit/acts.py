@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from aspenfs import errors
-from aspenfs.access.core.audit.details import details_of
+from aspenfs.access.core.audit.details import DETAILS_BYTES_MAX, SHORT_BYTES_MAX, details_of
 from aspenfs.access.core.audit.records import OK, AuditRecord
 from aspenfs.access.core.decision import Act, Decision, Subject
 from aspenfs.access.core.request import SecretsOperation
@@ -42,15 +42,15 @@ class ActTrail(Protocol):
 
 
 class ActRecorder:
-    """Writes records to the trails ACTIVITY and ADMIN.
+    """Writes records to the trails ACTIVITY and ADMIN. Only root and `owner` can fill the latter.
 
     It is also the `Audit` for authenticating a caller whose act is recorded later: that keeps only refusals.
     """
 
     place: Final = ""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, clock: Clock, owner: int) -> None:
+        self._clock, self._owner = clock, owner
         self.trails: dict[str, ActTrail] = {}
         self._recent: Lru[AuditRecord, int] = Lru(_REPEATS_KEPT)
 
@@ -59,8 +59,10 @@ class ActRecorder:
         result = OK if decision.is_allowed else act.error or errors.AccessDenied.__name__
         ids = known.uid, known.gid, known.pid
         access = AuditRecord(decision.action, decision.path[:_PATH_CHARS_MAX], result, 0, revision, *ids)
-        access = access._replace(remote=known.remote, act=act.name, details=details_of(act.params))
-        self._offer(act.trail, access.by(known))
+        details = details_of(act.params, bytes_max=DETAILS_BYTES_MAX if result == OK else SHORT_BYTES_MAX)
+        access = access._replace(remote=known.remote, act=act.name, details=details)
+        is_root = known.uid in (0, self._owner) or decision.subject.acl.is_root
+        self._offer(act.trail if is_root else ACTIVITY, access.by(known))
 
     def check_room(self) -> None:
         pass

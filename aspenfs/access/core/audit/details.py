@@ -11,6 +11,7 @@ from typing import Any, Final
 
 HIDDEN: Final = "..."
 DETAILS_BYTES_MAX: Final = 32 * 1024  # a change of 100 refs fits
+SHORT_BYTES_MAX: Final = 1024  # where long records could displace others
 _TEXT_CHARS_MAX: Final = 2000
 _NAME_CHARS_MAX: Final = 64
 _ITEMS_MAX: Final = 200
@@ -26,12 +27,14 @@ _OF_ACTS: Final = re.compile(
 )
 
 
-def details_of(params: Mapping[str, Any], listed: re.Pattern[str] = _OF_ACTS) -> str:
+def details_of(
+    params: Mapping[str, Any], listed: re.Pattern[str] = _OF_ACTS, bytes_max: int = DETAILS_BYTES_MAX
+) -> str:
     """Returns an act's parameters as JSON, or "" if it has none. Numbers and flags are always shown."""
     if not params:
         return ""
     text = json.dumps(_shown(params, _DEPTH_MAX, listed), separators=(",", ":"))
-    return text if len(text) <= DETAILS_BYTES_MAX else '{"too_long":true}'
+    return text if len(text) <= bytes_max else '{"too_long":true}'
 
 
 def rights_in(path: str, data: Mapping[str, Any]) -> str:
@@ -39,7 +42,7 @@ def rights_in(path: str, data: Mapping[str, Any]) -> str:
     if not data or not path.startswith(("identity/", "auth/")):
         return ""
     found = {name: value for name, value in data.items() if _OF_RIGHTS.fullmatch(str(name))}
-    return details_of(found, _OF_RIGHTS)
+    return details_of(found, _OF_RIGHTS, SHORT_BYTES_MAX)
 
 
 def _shown(value: Any, depth: int, listed: re.Pattern[str]) -> Any:

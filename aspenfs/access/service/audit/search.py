@@ -33,6 +33,7 @@ KIND: Final = "audit.search"
 RECORDS_PATH: Final = "sys/audit-records"  # in policies
 PAGE_BYTES: Final = 1 * MIB
 _ANSWER_S: Final = 30.0
+_BARRIER_S: Final = 5.0  # to learn of new names; a search works without a quorum too
 _NEWEST: Final = 2**63 - 1
 _ENCRYPTED: Final = re.compile(rb'"path":"(hmac-sha256:\w+)","encrypted_path":"([^"]+)"')
 
@@ -124,6 +125,8 @@ class AuditSearch:
         with recorded(subject, "cluster", Act(ADMIN, KIND, {"name": call.params.get("name")})):
             if call.uid not in (0, core.owner):
                 await require_auditor(core, call, RECORDS_PATH)
+            with trio.move_on_after(_BARRIER_S), suppress(errors.ClusterError):
+                await core.store.barrier()
             query, count = self._query(call.params), fields.integer(call.params, "count", 0) or _NEWEST
             readable, missing = await self._readable(call), dict[str, str]()
 

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.access.core.audit.acts import ACTIVITY, ADMIN, REPEAT_NS, administering
 from aspenfs.access.core.audit.details import details_of, rights_in
 from aspenfs.access.core.audit.records import AuditRecord
@@ -55,6 +56,22 @@ async def test_git_needs_no_room_in_the_trail_of_secrets_and_only_its_reads_are_
         with recorded_push("app", who, [RefChange(b"refs/heads/a", None, b"1")]):
             pass
     assert [one.act[4:] for one in written] == ["read", "push", "push", "read", "push"]
+
+
+@in_trio
+async def test_a_refused_user_writes_only_short_records_and_none_among_those_of_root():
+    secrets, trail = await audited()
+    trails, long = secrets.core.acts.trails, {"name": "a" * 900, "readers": ["a" * 900]}
+    trails |= {ACTIVITY: Mock(), ADMIN: Mock()}
+    with (
+        pytest.raises(errors.AccessDenied),
+        administering(secrets.core.local.subject(7, 7), "forge.set", long),
+    ):
+        await secrets("update", "identity/entity", long, caller=CallerCredentials(uid=7, gid=7))
+    assert trails[ACTIVITY].offer.call_args.args[0].details == '{"too_long":true}'
+    assert (trails[ADMIN].offer.called, trail.records[-1].details) == (False, "")
+    await secrets("update", "auth/unix/users/ann", {"uid": 7, "policies": "p"})
+    assert trail.records[-1].details == '{"uid":7,"policies":"p"}'
 
 
 @pytest.mark.parametrize(
