@@ -116,8 +116,8 @@ class Registry:
         return [stored.export for stored in found if stored is not None]
 
     async def put(self, export: Export, former: StoredExport | None, by: CallerCredentials) -> None:
-        """Stores an export and its policy. Raises Conflict if it is no longer `former`, and AlreadyExists if
-        somebody else's policy is in the way.
+        """Stores an export and its policy together. Raises Conflict if it is no longer `former`, and
+        AlreadyExists if somebody else's policy is in the way.
         """
         await self.check_policy(export.name)
         rules = [_rule(_admission_path(export.name), ("read",))]
@@ -126,9 +126,14 @@ class Registry:
                 rules += await self._secret_rules(path)
         key = former.key if former is not None else self._secrets.entropy.random_bytes(_KEY_BYTES)
         row, storage = _EXPORTS + export.name, await self._storage()
-        await storage.commit({row: msgpack.packb((export, key))}, {row: former.revision if former else 0})
-        text = _marked(export.name, "".join(rules))
-        await self._secrets.request(by, _UPDATE, _policy_path(export.name), {"policy": text})
+        text, policy = _marked(export.name, "".join(rules)), _policy_path(export.name)
+        await self._secrets.permit(
+            by, _UPDATE, policy, lambda who: who.may(_UPDATE, policy, {"policy": text})
+        )
+        rows = (await self._opened()).policies.rows(f"export-{export.name}", text)
+        await storage.commit(
+            rows | {row: msgpack.packb((export, key))}, {row: former.revision if former else 0}
+        )
 
     async def check_policy(self, export: str) -> None:
         """Raises AlreadyExists if the name of an export's policy is taken by one that somebody wrote."""
