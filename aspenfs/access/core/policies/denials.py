@@ -10,7 +10,7 @@ take rights away. There are none unless a local user can have a policy that deni
     s/d/holder/ID      [policies, values of their templates] of a group, or an entity that can be a local user
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgpack
@@ -25,14 +25,18 @@ from aspenfs.access.core.storage import ENTRIES
 from aspenfs.access.core.unsealed import SYSTEM, USERS, UnsealedCore
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import EQUAL, Event, Operation, compare_mod_revision, delete, prefix_end, put
+from aspenfs.state_machine.types import EQUAL, Operation, compare_mod_revision, delete, prefix_end, put
 
 ROWS: Final = b"s/d/"
 AREAS: Final = ("forge", "forge-checks", "topics", "keys", "events")
 SOURCE_PATHS: Final = ("sys/polic", f"{USERS.path}/", f"{IDENTITY.path}/")  # of requests that change them
 _POLICIES: Final = ENTRIES + bytes.fromhex(SYSTEM.storage) + policy_store.ROWS.encode()
-_USERS, _IDENTITIES = (ENTRIES + bytes.fromhex(mount.storage) for mount in (USERS, IDENTITY))
+_USERS: Final = ENTRIES + bytes.fromhex(USERS.storage) + b"changed"
+_IDENTITIES: Final = ENTRIES + bytes.fromhex(IDENTITY.storage)
+_CHANGED: Final = _IDENTITIES + b"changed"
 _EDITED: Final = _IDENTITIES + b"edited"  # by every change but a login's
+_MARKS: Final = frozenset((ROWS, _USERS, _CHANGED, _EDITED))
+_Rules = list[tuple[str, int]]
 
 
 def revision(store: Store) -> int:
@@ -55,25 +59,35 @@ class Denials:
 
     def __init__(self, store: Store, opened: Callable[[], UnsealedCore]) -> None:
         self._store, self._opened = store, opened
-        self._change_count, self._published_count = 1, 0
-        self._sources: tuple[bytes, ...] = ()
-        store.observe(self._observe, (ROWS[:2],))
+        self._rules: dict[bytes, tuple[int, _Rules]] = {}  # by the key of a policy, with its revision
+        self._sources: dict[bytes, int] = {ROWS: -1}  # the revisions of the rows that were last copied
 
-    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
-        sources = (ROWS, _POLICIES, *((_USERS, _IDENTITIES) if self._is_stale else self._sources))
-        self._change_count += any(event.key.startswith(sources) for event in events)
+    def _revisions(self) -> dict[bytes, int]:
+        """Returns the revisions of all policies and of `_MARKS`. Events would miss a state transfer."""
+        policies = self._store.range(_POLICIES, prefix_end(_POLICIES), keys_only=True)
+        others = ((key, self._store.get(key)) for key in _MARKS)
+        return {key: row.mod_revision if row else 0 for key, row in (*policies, *others)}
 
-    @property
-    def _is_stale(self) -> bool:
-        return self._published_count != self._change_count
+    async def _local_rules(self, revisions: Mapping[bytes, int]) -> dict[str, _Rules]:
+        """Returns the rules for `AREAS` by policy. It reads only the policies that have changed."""
+        found = {}
+        for key in _without(revisions, _MARKS):
+            if (known := self._rules.get(key)) is None or known[0] != revisions[key]:
+                rules = await self._opened().policies.rules_of(key[len(_POLICIES) :].decode())
+                known = revisions[key], [(rule.path, _bits(rule)) for rule in rules if _is_local(rule.path)]
+            found[key] = known
+        self._rules = found
+        return {key[len(_POLICIES) :].decode(): local for key, (_, local) in found.items() if local}
 
     async def publish(self) -> None:
         """Makes the rows agree with the changes that this node has applied. Raises Sealed."""
         store, retry = self._store, Retry("policies are changed by too many at once: try again")
-        needed = self._change_count
-        while self._published_count < needed and retry.attempt():
-            count, last = self._change_count, revision(store)
-            sources, derived = await _derive(self._opened())
+        while retry.attempt():
+            revisions = self._revisions()
+            if _without(revisions, _MARKS - self._sources.keys()) == self._sources:
+                return
+            last = revisions[ROWS]
+            marks, derived = await _derive(self._opened(), await self._local_rules(revisions))
             wanted = {ROWS + name.encode(): msgpack.packb(value) for name, value in derived.items()}
             for operations in self._commits(wanted):
                 unchanged = compare_mod_revision(ROWS, EQUAL, last)
@@ -83,8 +97,8 @@ class Denials:
                     break
                 await store.committed(last := result.revision)
             else:
-                if count > self._published_count:
-                    self._published_count, self._sources = count, sources
+                self._sources = _without(revisions, _MARKS - {*marks}) | {ROWS: last}
+                return
 
     def _commits(self, wanted: dict[bytes, bytes]) -> Iterator[list[Operation]]:
         """Yields the changes in parts that fit into a commit. Deletions come last, so no `deny` lapses."""
@@ -99,13 +113,12 @@ class Denials:
                 part, size = [], 0
 
 
-async def _derive(opened: UnsealedCore) -> tuple[tuple[bytes, ...], dict[str, Any]]:
-    """Returns the key prefixes on which the rows depend beside policies, and their content by name."""
-    rules = {
-        policy.name: found
-        for policy in await opened.policies.all()
-        if (found := [(rule.path, _bits(rule)) for rule in policy.rules if _is_local(rule.path)])
-    }
+def _without(revisions: Mapping[bytes, int], keys: frozenset[bytes]) -> dict[bytes, int]:
+    return {key: at for key, at in revisions.items() if key not in keys}
+
+
+async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple[bytes, ...], dict[str, Any]]:
+    """Returns those of `_MARKS` on which the rows depend, and the content of the rows by name."""
     denying = {name for name, found in rules.items() if any(bits & DENY for _, bits in found)}
     if not denying:
         return (), {}
@@ -128,7 +141,7 @@ async def _derive(opened: UnsealedCore) -> tuple[tuple[bytes, ...], dict[str, An
         values = sorted(item for item in template_values(holder).items() if item[0] in templated)
         if (policies := sorted(rules.keys() & holder.policies)) or values:
             rows[f"holder/{holder.id}"] = policies, values
-    return (_USERS, _IDENTITIES if ".aliases." in templated else _EDITED), rows
+    return (_USERS, _CHANGED if ".aliases." in templated else _EDITED), rows
 
 
 def _is_local(path: str) -> bool:

@@ -32,8 +32,9 @@ class PolicyStore:
     def names(self) -> Sequence[str]:
         return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
 
-    async def all(self) -> list[AclPolicy]:
-        return [policy for name in self.names() if (policy := await self._policy(name))]
+    async def rules_of(self, name: str) -> Sequence[rules.AclRule]:
+        policy = await self._policy(name)
+        return policy.rules if policy else ()
 
     async def text(self, name: str) -> str | None:
         name = _normalized_name(name)
