@@ -2,6 +2,7 @@
 
 import os
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -194,7 +195,8 @@ def test_names_of_any_bytes(here: Path) -> None:
 def test_a_path_of_path_max(here: Path) -> None:
     """4,095 bytes and the final NUL: one more is too long."""
     components = "/d" * 300
-    os.makedirs(f"{here}{components}")
+    # Unlike os.makedirs, it does not walk the whole path again for each directory.
+    subprocess.run(["mkdir", "-p", f"{here}{components}"], check=True)
     room = 4095 - len(f"{here}{components}/")
     name = f"{'./' * ((room - 1) // 2)}{'f' * (2 - room % 2)}"
     path = f"{here}{components}/{name}"
