@@ -11,12 +11,14 @@ from tests.support.sizes import long_only
 
 pytestmark = pytest.mark.mount
 
-# Writes numbered files until it is told to stop, and prints those that were acknowledged.
+# Writes numbered files until it is told to stop, and prints those that were acknowledged: at least eleven.
 WRITER = """
-i=0
-until [ -e {stop} ]; do
+i=0 acknowledged=0
+until [ -e {stop} ] && [ $acknowledged -gt 10 ]; do
     i=$((i + 1))
-    if seq $i 20000 | dd of=files/{name}-$i conv=fsync status=none; then echo $i; fi
+    if seq $i 20000 | dd of=files/{name}-$i conv=fsync status=none; then
+        echo $i; acknowledged=$((acknowledged + 1))
+    fi
 done 2>/dev/null
 """
 
