@@ -16,9 +16,12 @@ _TEXT_CHARS_MAX: Final = 2000
 _NAME_CHARS_MAX: Final = 64
 _ITEMS_MAX: Final = 200
 _DEPTH_MAX: Final = 4
+# Not aliases, whose name can be a role ID, nor logins and tokens, whose fields their callers choose.
+_GIVES_RIGHTS: Final = re.compile(
+    r"identity/(entity|group)(/.+)?|auth/.+/(roles?|users|certs)/[^/]+(/policies)?"
+)
 _OF_RIGHTS: Final = re.compile(
-    r"name|type|disabled|[ug]id|hosts|canonical_id|mount_accessor|(token_)?policies"
-    r"|member_(entity|group)_ids|add|remove"
+    r"name|disabled|[ug]id|hosts|(token_)?policies|(member_entity|member_group|add|remove)_ids"
 )
 _OF_ACTS: Final = re.compile(
     r"id|names?|new_name|paths?|to|act|member|client|user|of|topic|group|schedule|advertise|listen|addresses"
@@ -39,7 +42,7 @@ def details_of(
 
 def rights_in(path: str, data: Mapping[str, Any]) -> str:
     """Returns, like `details_of`, the fields by which a request of Vault's API gives or takes rights."""
-    if not data or not path.startswith(("identity/", "auth/")):
+    if not data or not _GIVES_RIGHTS.fullmatch(path):
         return ""
     found = {name: value for name, value in data.items() if _OF_RIGHTS.fullmatch(str(name))}
     return details_of(found, _OF_RIGHTS, SHORT_BYTES_MAX)
