@@ -103,12 +103,6 @@ def find_mount(directory: str | os.PathLike[str]) -> MountInfo | None:
     return found
 
 
-def is_aspen_device(device: int) -> bool:
-    """Whether a file with this `st_dev` is in a mount of aspenfs, or in a bind mount of one."""
-    table = parse_mountinfo(MOUNTINFO.read_bytes())
-    return any(one.fs_type == "fuse.aspen" and os.makedev(one.major, one.minor) == device for one in table)
-
-
 def mountpoints_below(directory: str | os.PathLike[str]) -> list[str]:
     """Returns the mountpoints inside the mount at `directory`."""
     mount = find_mount(directory)

@@ -7,7 +7,6 @@ from typing import IO, Final
 import click
 
 from aspenfs.console.output import Failure
-from aspenfs.fuse.mounts import is_aspen_device
 
 _DANGER: Final = "is inside a mount of aspenfs, so every member and every backup has a copy"
 
@@ -30,9 +29,11 @@ def warn_if_in_mount(file: Path | IO[str], advice: str) -> None:
 
 
 def _is_in_mount(file: Path | IO[str]) -> bool:
+    """Compares devices, so links and bind mounts count. Importing `aspenfs.fuse` would load libfuse."""
     try:
-        if isinstance(file, Path):
-            return is_aspen_device((file if file.exists() else file.parent).stat().st_dev)
-        return is_aspen_device(os.fstat(file.fileno()).st_dev)
+        found = os.stat((file if file.exists() else file.parent) if isinstance(file, Path) else file.fileno())
+        mounts = Path("/proc/self/mountinfo").read_bytes().splitlines()
     except OSError:  # a stream without a descriptor, or a path whose use will fail too
         return False
+    device = b"%d:%d" % (os.major(found.st_dev), os.minor(found.st_dev))
+    return any(b" - fuse.aspen " in line and line.split()[2] == device for line in mounts)
