@@ -262,7 +262,7 @@ def test_check_agrees_with_really_trying_for_random_people_and_paths(site, monke
     site.admin.write("secret/data/a/b", data={"value": "v"})
     site.node.sh("mkdir kv/some; echo v > kv/some/key")
     wrong = []
-    for seed in range(sized(3, long=40)):
+    for seed in sized((0, 1, 2, 29), long=range(40)):  # 29 has a disabled person and a public repository
         for node in site.cluster.living:
             node.extend()
         shuffle_rights(site, people, chance := random.Random(seed))

@@ -40,6 +40,8 @@ class RepositoryRights(ResourceRights):
             way = "HTTPS" if credential.gives_token else "SSH"
             who = (await admitted(self._service, Authorizer(subject.identity, subject.acl), "")).who
         read = settings.decide(who, SecretsOperation.READ)
+        if credential.user is None and subject.identity.person.is_disabled:
+            read = decide(subject, read.action, read.path)  # it fails to sign in, also to a public repository
         push = settings.decide(who, SecretsOperation.UPDATE) if read.is_allowed else read
         verdicts = [ActionVerdict("read", way, read)]
         for action, is_met, lack in (
