@@ -16,6 +16,7 @@ from tests.mount.access.entrances import (
 )
 from tests.mount.access.sites import Person, Site
 from tests.support.mount.mounting import ROOT
+from tests.support.sizes import sized
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
@@ -84,6 +85,10 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
             person.events.add("sealed")
         people["revoked"].undergo("denied")  # the sealed node cannot read these two changes
         people["expired"].undergo("disabled")
+        if not sized(0, long=1):  # one person suffices for the entrances that a seal ends
+            outlasting = [one for one in ENTRANCES if "sealed" not in ENDED_BY[one.proof]]
+            check({at: probes[at] for at in probes if at[0].name == "renamed" or at[1] in outlasting})
+            return
         check(probes)
 
         site.node.restart()  # its successor has never had the keys, and inherits the open files
