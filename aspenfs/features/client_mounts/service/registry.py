@@ -124,6 +124,8 @@ class Registry:
         for path in export.paths:
             if path.tree == SECRETS:
                 rules += await self._secret_rules(path)
+        if former is None and await self.find(export.name) is None:
+            await self._revoke_all(export.name, by)  # a deleted export's tokens would fit this one
         key = former.key if former is not None else self._secrets.entropy.random_bytes(_KEY_BYTES)
         row, storage = _EXPORTS + export.name, await self._storage()
         text, policy = _marked(export.name, "".join(rules)), _policy_path(export.name)
@@ -170,12 +172,16 @@ class Registry:
     async def delete(self, name: str, by: CallerCredentials) -> list[str]:
         """Revokes the tokens of an export's clients and deletes it. Returns the names of those clients."""
         await self.require(name)
-        clients = [client for client, (export, _) in (await self._clients()).items() if export == name]
-        for client in clients:
-            await self.revoke(client, by)
+        clients = await self._revoke_all(name, by)
         if not await self._has_foreign_policy(name):
             await self._secrets.request(by, SecretsOperation.DELETE, _policy_path(name), {})
         await (await self._storage()).commit({_EXPORTS + name: None})
+        return clients + await self._revoke_all(name, by)  # those that were added meanwhile
+
+    async def _revoke_all(self, name: str, by: CallerCredentials) -> list[str]:
+        clients = [client for client, (export, _) in (await self._clients()).items() if export == name]
+        for client in clients:
+            await self.revoke(client, by)
         return clients
 
     # --- clients ---
