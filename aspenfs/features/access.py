@@ -42,7 +42,7 @@ def _make(resources: Resources) -> AccessCore:
     from aspenfs.access.service.keyholder.client import KeyProcess
     from aspenfs.access.service.login_work import LoginWork
     from aspenfs.cluster.consensus.majority_probe import MajorityProbe
-    from aspenfs.host.accounts import find_account
+    from aspenfs.host.accounts import find_account, has_group
     from aspenfs.host.system import SystemEntropy
 
     def members(seal: Seal) -> ClusterUnseal | None:
@@ -57,7 +57,9 @@ def _make(resources: Resources) -> AccessCore:
     trail = AuditTrail(resources.directory / DIRECTORY, resources.clock, TrailHeads(resources.store))
     name, _, cluster_id = resources.cluster.rpartition("/")
     probe = MajorityProbe(resources.store, lambda: resources.view().leader)
-    node = NodeDescription(resources.release, name, cluster_id, probe)
+    node = NodeDescription(
+        resources.release, name, cluster_id, probe, lambda: resources.node_names().values(), has_group
+    )
     core = AccessCore(
         resources.store,
         KeyProcess(),

@@ -27,3 +27,11 @@ def find_account(user: str) -> HostAccount | None:
         with suppress(KeyError):
             groups.append(grp.getgrgid(gid).gr_name)
     return HostAccount(entry.pw_uid, entry.pw_name, tuple(groups))
+
+
+def has_group(name: str) -> bool:
+    try:
+        grp.getgrnam(name)
+    except (KeyError, ValueError, OSError):
+        return False
+    return True

@@ -96,7 +96,7 @@ class AccessCore:
         login_work: Executor = run_inline,
         accounts: Accounts = no_accounts,
     ) -> None:
-        self._login_work, self._accounts = login_work, accounts
+        self._login_work, self._accounts, self._node = login_work, accounts, node
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
         self.owner, self.audit, self._fetch = owner, audit or NoAudit(), fetch
         self.seal = Seal(store, keys, clock, entropy, inherited)
@@ -133,6 +133,7 @@ class AccessCore:
                 self._login_work,
                 self._accounts,
                 self.engine_types,
+                self._node,
             )
             self._opened = realm, opened
         return self._opened[1]

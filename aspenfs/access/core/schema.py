@@ -134,12 +134,21 @@ class ApiRoute:
     Each keyword of `verbs` is the capability that a policy must grant, with the fields of that request. With
     `create`, the first write needs that capability; without it, every write is an `update`. `sudo` requires
     that capability in addition. `is_open` means that no token is needed. `is_login` marks the open routes
-    of an auth method that end in a new token.
+    of an auth method that end in a new token. A route that is `admitted_as` another path needs the right for
+    that path, and its engine decides about each change.
     """
 
     def __init__(
-        self, path: str, *, sudo: bool = False, is_open: bool = False, is_login: bool = False, **verbs: Fields
+        self,
+        path: str,
+        *,
+        sudo: bool = False,
+        is_open: bool = False,
+        is_login: bool = False,
+        admitted_as: str = "",
+        **verbs: Fields,
     ) -> None:
+        self.admitted_as = admitted_as
         self.path, self.sudo, self.is_open, self.is_login = path, sudo, is_open or is_login, is_login
         self.verbs = {SecretsOperation(verb): taken for verb, taken in verbs.items()}
         self.pattern = re.compile(

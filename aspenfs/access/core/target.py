@@ -67,6 +67,8 @@ class RequestTarget:
     ) -> Decision:
         if self.is_preflight or self.is_open:
             return Decision(True, subject, operation, self._path, listed=Listed(True, "it needs no policy"))
+        if self._match is not None and (other := self._match.route.admitted_as):
+            return decide(subject, operation, other, data=data and {"name": data.get("name")})
         found = decide(
             subject, operation, self._path, data=data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s
         )

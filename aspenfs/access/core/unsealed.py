@@ -28,6 +28,7 @@ from aspenfs.access.core.policies.policy_store import PolicyStore
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsEngine, SecretsOperation, SecretsRequest
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.access.core.storage import SealedStorage
+from aspenfs.access.core.system.status import ALONE, NodeDescription
 from aspenfs.access.core.tokens.leases import LeaseHolder, SecretLeases
 from aspenfs.access.core.tokens.personal_tokens import PersonalTokens
 from aspenfs.access.core.tokens.token_rows import ROOT_PATH, Token
@@ -82,6 +83,7 @@ class UnsealedCore:
         login_work: Executor = run_inline,
         accounts: Accounts = no_accounts,
         engine_types: Mapping[str, EngineType] | None = None,
+        node: NodeDescription = ALONE,
     ) -> None:
         self._login_work, self.engine_types = login_work, engine_types or {}
         self._store, self._seal, self._realm = store, seal, realm
@@ -97,6 +99,7 @@ class UnsealedCore:
             clock,
             entropy,
             lambda name: account.uid if (account := accounts(name)) else None,
+            node.has_group,
         )
         self.identities = identities
         self.people = People(identities, self.users, accounts)
@@ -123,10 +126,12 @@ class UnsealedCore:
         self._fixed: Mapping[str, SecretsEngine] = {
             SYSTEM.storage: system_engine,
             TOKENS.storage: self.tokens,
-            USERS.storage: UserGrants(self.users, self.storage_of(USERS), self.policies, system),
+            USERS.storage: UserGrants(self.users, self.storage_of(USERS), self.policies, system, node.hosts),
             WRAPPING.storage: self.wrapping,
             LEASES.storage: self.leases,
-            IDENTITY.storage: IdentityEngine(store, identities, self.mounts, self.logins.owners),
+            IDENTITY.storage: IdentityEngine(
+                store, identities, self.mounts, self.logins.owners, self.policies
+            ),
         }
 
     def storage(self, name: bytes) -> SealedStorage:

@@ -135,9 +135,9 @@ def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None
     aspen("secrets allow 4711 secret/")
     file = alone.mountpoint / "secrets/secret/deep/down"
     assert subprocess.check_output(["cat", file], user=4711, group=4711, extra_groups=[]) == b"1"
-    assert aspen("secrets allow 4711 secret/a --write --host other").splitlines() == [
-        *("4711 may read secret/", "4711 may write secret/a on other")
-    ]
+    said = aspen("secrets allow 4711 secret/a --write --host other")
+    assert "4711 may read secret/\n4711 may write secret/a on other\n" in said
+    assert "no member is called 'other'" in said
     assert aspen("secrets disallow 4711 secret/") == "4711 may write secret/a on other\n"
     assert subprocess.call(["cat", file], user=4711, group=4711, extra_groups=[])
 

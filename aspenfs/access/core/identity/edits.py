@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.index import TOKEN, UNIX
 from aspenfs.access.core.identity.people import ALIAS_CHARS_MAX, NAME_BYTES_MAX
 from aspenfs.access.core.identity.rows import (
@@ -19,7 +20,7 @@ from aspenfs.access.core.identity.rows import (
 )
 from aspenfs.access.core.identity.ssh_keys import KEYS_MAX
 from aspenfs.access.core.logins import names
-from aspenfs.access.core.request import DONE, JSON, SecretsResponse
+from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsResponse
 
 MERGED_MAX: Final = 32  # so that all rows of an entity fit into one commit
 METADATA_MAX: Final = 64
@@ -141,18 +142,20 @@ class IdentityEditor:
 
     # --- the commands of `aspen identity`, which give aliases as ACCESSOR:NAME ---
 
-    async def link(self, data: JSON) -> SecretsResponse:
+    async def link(self, data: JSON, by: Subject) -> SecretsResponse:
         """Gives `aliases` to the entity `name`, and merges the generated entities that have them into it."""
-        id_ = await self._write_named(ENTITY, fields.text(data, "name"))
+        name = fields.text(data, "name")
+        if not (id_ := self._index.named(ENTITY, name[: NAME_BYTES_MAX + 1])):
+            id_ = await self._write_named(ENTITY, **_permitted(by, ENTITY, {"name": name}))
         for given in dict.fromkeys(fields.texts(data, "aliases")):
             accessor, _, name = given.partition(":")
             self._check_alias(ENTITY, accessor, name)
             found = await self._rows.by_alias(ENTITY, accessor, name)
             if found is None:
-                await self.write_alias(
-                    ENTITY, {"canonical_id": id_, "mount_accessor": accessor, "name": name}
-                )
+                wanted = {"canonical_id": id_, "mount_accessor": accessor, "name": name}
+                await self.write_alias(ENTITY, _permitted(by, "entity-alias", wanted))
             elif found.id != id_ and (holder := await self._draft.get(ENTITY, found.id)):
+                merge = _permitted(by, "entity/merge", {"to_entity_id": id_, "from_entity_ids": [holder.id]})
                 if holder.name != f"entity_{holder.id[:8]}":
                     raise errors.InvalidArgument(
                         f"{name!r} belongs to {holder.name}: if they are the same, merge them with "
@@ -163,16 +166,22 @@ class IdentityEditor:
                         f"{name!r} belongs to {holder.name}, whose policies and metadata a merge would drop: "
                         f"rename it with `aspen secrets write identity/entity/id/{holder.id} name=NAME`"
                     )
-                await self.merge({"to_entity_id": id_, "from_entity_ids": [holder.id]})
+                await self.merge(merge)
         return SecretsResponse(data={"id": id_})
 
-    async def edit_group(self, data: JSON) -> SecretsResponse:
+    async def edit_group(self, data: JSON, by: Subject) -> SecretsResponse:
         """Adds and removes members of the group `name`, or sets its `alias`; and replaces its `policies`."""
         name, alias = fields.text(data, "name"), fields.text(data, "alias", "")
         added, removed = fields.texts(data, "add_ids"), fields.texts(data, "remove_ids")
-        if removed and not added and not self._index.named(GROUP, name[: NAME_BYTES_MAX + 1]):
+        known = self._index.named(GROUP, name[: NAME_BYTES_MAX + 1])
+        if removed and not added and not known:
             raise errors.InvalidArgument(f"there is no group {name[:60]!r}, so nobody was removed")
         kind = "internal" if added or removed else "external" if alias else ""
+        whole = {"name": name, "type": kind or None, "policies": data.get("policies")}
+        if added or removed:
+            members = self._index.below("entity-members", known) if known else ()
+            whole["member_entity_ids"] = sorted({*members, *added} - {*removed})
+        _permitted(by, GROUP, {field: value for field, value in whole.items() if value is not None})
         id_ = await self._write_named(GROUP, name, type=kind, policies=data.get("policies"))
         for member_id in (*added, *removed):
             member = await self._existing(ENTITY, member_id)
@@ -182,7 +191,8 @@ class IdentityEditor:
             accessor, _, claimed = alias.partition(":")
             wanted = {"canonical_id": id_, "mount_accessor": accessor, "name": claimed}
             former = (await self._existing(GROUP, id_)).aliases
-            await self.write_alias(GROUP, wanted | {"id": former[0].id if former else ""})
+            wanted["id"] = former[0].id if former else ""
+            await self.write_alias(GROUP, _permitted(by, "group-alias", wanted))
         return SecretsResponse(data={"id": id_})
 
     async def _write_named(self, kind: str, name: str, **data: Any) -> str:
@@ -265,6 +275,12 @@ class IdentityEditor:
         else:
             owner = replace(owner, groups=await self._draft.groups_apart_from(owner, alias.accessor))
         self._draft.put(replace(owner, aliases=owner.aliases_outside(alias.accessor)))
+
+
+def _permitted(by: Subject, route: str, data: JSON) -> JSON:
+    """Returns `data` if `by` may write it to a route of identity/. Raises AccessDenied."""
+    decide(by, SecretsOperation.UPDATE, f"identity/{route}", data=data).require()
+    return data
 
 
 def check_fields(data: JSON) -> None:

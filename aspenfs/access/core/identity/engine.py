@@ -4,16 +4,19 @@ The changes are in `edits.py`.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.decision import Subject
 from aspenfs.access.core.identity.edits import IdentityEditor, check_fields
 from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import NAME_BYTES_MAX
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityAlias, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.mounts import EngineMount, MountTable
+from aspenfs.access.core.policies.policy_store import PolicyStore
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.state_machine.levels import LOGINS
 from aspenfs.state_machine.store import Store
@@ -26,9 +29,14 @@ class IdentityEngine:
     """The engine of identity/."""
 
     def __init__(
-        self, store: Store, rows: IdentityRows, mounts: MountTable, owners: LoginOwners | None = None
+        self,
+        store: Store,
+        rows: IdentityRows,
+        mounts: MountTable,
+        owners: LoginOwners | None = None,
+        policies: PolicyStore | None = None,
     ) -> None:
-        self._owners = owners
+        self._owners, self._policies = owners, policies
         self._store, self._rows, self._index, self._mounts = store, rows, rows.index, mounts
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
@@ -46,8 +54,10 @@ class IdentityEngine:
                 return await self._edit(lambda editor: editor.delete_alias(kind, value))
             return await self._edit(lambda editor: editor.delete(kind, [self._id(kind, key, value)]))
         if key == "edit":
-            return await self._edit(
-                lambda editor: (editor.link if kind == ENTITY else editor.edit_group)(data)
+            assert self._policies is not None
+            by = Subject(request.caller, await self._policies.acl(request.caller))
+            return await self._naming(
+                kind, data, lambda editor: (editor.link if kind == ENTITY else editor.edit_group)(data, by)
             )
         if key == "merge":
             return await self._edit(lambda editor: editor.merge(data))
@@ -58,7 +68,31 @@ class IdentityEngine:
         data = {**data, key: value} if key else data
         if self._owners and first == ENTITY and ":" in value:
             await self._owners.add_role_entity(value[:NAME_BYTES_MAX])
-        return await self._edit(lambda editor: (editor.write_alias if is_alias else editor.write)(kind, data))
+        if is_alias:
+            return await self._edit(lambda editor: editor.write_alias(kind, data))
+        return await self._naming(kind, data, lambda editor: editor.write(kind, data))
+
+    async def _naming(
+        self, kind: str, data: JSON, edit: Callable[[IdentityEditor], Awaitable[SecretsResponse]]
+    ) -> SecretsResponse:
+        """Edits, and warns if a name passes to another owner. As in Vault, paths by name pass with it."""
+        name = fields.text(data, "name", "")
+        is_free, response = not self._id(kind, "name", name), await self._edit(edit)
+        listed = name.lower() if kind == ENTITY else f"@{name}"
+        if not is_free or self._rows.former_names.follow(listed, 0) == listed:
+            return response
+        warning = (
+            f"another {kind} was called {name!r} before. Its roles do not pass on, but paths that policies "
+            f"build from the name do: check them with `aspen access show`, and move what was left there"
+        )
+        return replace(response, warnings=[warning]) if await self._has_paths_by_name(kind) else response
+
+    async def _has_paths_by_name(self, kind: str) -> bool:
+        template = "identity.entity.name" if kind == ENTITY else "identity.groups."
+        if (policies := self._policies) is None:
+            return False
+        paths = [rule.path for name in policies.names() for rule in await policies.rules_of(name)]
+        return any(template in path and ".name" in path for path in paths)
 
     async def exists(self, path: str) -> bool:
         return True

@@ -13,6 +13,7 @@ from aspenfs.access.core.identity.index import IdentityIndex, segment
 
 DELETED: Final = "deleted:"  # before the name of a deleted owner; no caller has such a name
 ALIAS: Final = "alias/"  # before another name by which tokens have denoted a deleted entity
+HOST: Final = "host/"  # before a given-up name that a group of the host had too
 _NAME_BYTES_MAX: Final = 256  # more than any name that is given up
 _LISTABLE: Final = re.compile(r"[^ ,]{1,99}")  # what a list of people accepts
 
@@ -66,6 +67,11 @@ class FormerNames:
         if name.startswith("@"):
             return OwnedName.of(f"@{present}" if _LISTABLE.fullmatch(present) else f"@group:{owner}", owner)
         return OwnedName.of(present.lower() if _LISTABLE.fullmatch(present) else f"entity:{owner}", owner)
+
+    def host_groups(self, names: Iterable[str], since_ns: int = 0) -> list[str]:
+        """Returns @unix:NAME for each @NAME that a host's group has shared with a group that gave it up."""
+        plain = (name for name in names if name.startswith("@") and not isinstance(name, OwnedName))
+        return [f"@unix:{name[1:]}" for name in plain if self.owner(HOST + name, since_ns)]
 
     def id_of(self, name: str) -> str:
         """Returns the id of the entity or group that a result of `follow` denotes, or ""."""

@@ -31,9 +31,13 @@ ROUTES: Final = (
     *_routes("group-alias", _GROUP_ALIAS, "id"),
     ApiRoute("identity/entity/batch-delete", update=Fields("entity_ids")),
     ApiRoute("identity/entity/merge", update=_MERGE),
-    # Vault lacks these two. They do the work of several routes, whatever policies say about those.
-    ApiRoute("identity/entity/edit", update=Fields("name aliases"), sudo=True),
-    ApiRoute("identity/group/edit", update=Fields("name policies add_ids remove_ids alias"), sudo=True),
+    # Vault lacks these two. They do the work of several routes, and need the rights for those.
+    ApiRoute("identity/entity/edit", update=Fields("name aliases"), admitted_as="identity/lookup/entity"),
+    ApiRoute(
+        "identity/group/edit",
+        update=Fields("name policies add_ids remove_ids alias"),
+        admitted_as="identity/lookup/group",
+    ),
     ApiRoute("identity/lookup/entity", update=_LOOKUP),
     ApiRoute("identity/lookup/group", update=_LOOKUP),
 )

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final, TypeVar
 
 from aspenfs import errors, limits
-from aspenfs.access.core.identity.former_names import ALIAS, FormerNames, rows_giving_up
+from aspenfs.access.core.identity.former_names import ALIAS, HOST, FormerNames, rows_giving_up
 from aspenfs.access.core.identity.index import CHANGED, TOKEN, UNIX, IdentityIndex, generated_name, segment
 from aspenfs.access.core.identity.ssh_keys import PersonalKey
 from aspenfs.access.core.storage import EngineStorage
@@ -101,7 +101,8 @@ class IdentitySubject:
 class IdentityRows:
     """Reads entities and groups through a cache, and changes them with `change`.
 
-    `uid_of` returns the uid of this host's user with a name, if there is one.
+    `uid_of` returns the uid of this host's user with a name, if there is one, and `has_group` whether it has
+    such a group.
     """
 
     def __init__(
@@ -111,8 +112,9 @@ class IdentityRows:
         clock: Clock,
         entropy: Entropy,
         uid_of: Callable[[str], int | None] = lambda _: None,
+        has_group: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        self.former_names, self.uid_of = FormerNames(index), uid_of
+        self.former_names, self.uid_of, self.has_group = FormerNames(index), uid_of, has_group
         self.storage, self.index, self.clock, self._entropy = storage, index, clock, entropy
         self._digests = CredentialDigests(storage, entropy)
         self._parsed: Lru[str, tuple[int, IdentitySubject]] = Lru(SUBJECTS_KEPT)
@@ -279,7 +281,7 @@ class IdentityEdit:
         if wanted is not None and wanted.listed_name == name:
             return []
         if former.kind == GROUP:
-            return [name]
+            return [name, HOST + name] if self._rows.has_group(former.name) else [name]
         uid = self._rows.uid_of(name)
         if uid is not None and self._rows.index.of_account(uid, name) != former.id:
             name = f"entity:{former.id}"  # the name has denoted somebody else's account, and goes on doing so

@@ -2,11 +2,12 @@
 
 A *grant* is a rule of auth/unix and a policy of the same name. A user has one for each set of hosts:
 user-ann, user-ann.grant-2, and so on. So no request changes the hosts of a rule, and earlier releases enforce
-grants too. Lines that somebody has added to such a policy stay as they are.
+grants too. Lines that somebody has added to such a policy stay as they are. What the first rule or
+its policy denies is copied into a new grant for other hosts, where it would not hold otherwise.
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -36,9 +37,14 @@ class UserGrants:
     """
 
     def __init__(
-        self, users: UnixUsers, user_rows: SealedStorage, policies: PolicyStore, policy_rows: SealedStorage
+        self,
+        users: UnixUsers,
+        user_rows: SealedStorage,
+        policies: PolicyStore,
+        policy_rows: SealedStorage,
+        members: Callable[[], Iterable[str]],
     ) -> None:
-        self._users, self._user_rows = users, user_rows
+        self._users, self._user_rows, self._members = users, user_rows, members
         self._policies, self._policy_rows = policies, policy_rows
 
     async def exists(self, path: str) -> bool:
@@ -68,12 +74,28 @@ class UserGrants:
             draft = _Draft(wanted, await self._users.all(), self._policy_rows)
             await draft.load(subject)
             if verb == "allow":
-                draft.allow(paths, WRITES if writes else READS, wanted.hosts)
-            else:
+                await draft.load_denials(self._policies)
+            capabilities, warnings = WRITES if writes else READS, []
+            if verb == "disallow":
                 draft.disallow(paths, only_writes=writes)
+            elif "hosts" in data:
+                draft.allow(paths, capabilities, wanted.hosts)
+                warnings = self._unknown(wanted.hosts)
+            elif lacking := draft.lacking(paths, capabilities):
+                draft.allow(lacking, capabilities, draft.common_hosts())
             with suppress(errors.Conflict):
                 await self._commit(subject, draft, revision)
-                return SecretsResponse(data={"rules": list(draft.described(subject))})
+                return SecretsResponse(data={"rules": list(draft.described(subject))}, warnings=warnings)
+
+    def _unknown(self, hosts: Sequence[str]) -> list[str]:
+        """Returns a warning for each host that is no member. It is not refused, since it may join later."""
+        members = sorted(name.lower() for name in self._members())
+        return [
+            f"no member is called {host!r}, so nothing is granted there until one joins: "
+            "`aspen status` lists the members"
+            for host in hosts
+            if host != "*" and not any(fnmatchcase(name, host) for name in members)
+        ]
 
     async def _commit(self, subject: Subject, draft: "_Draft", revision: int) -> None:
         rows: dict[str, bytes | None] = {}
@@ -103,6 +125,7 @@ class _Draft:
         self.changed: dict[str, UnixUser | None] = {}
         self.texts: dict[str, str] = {}
         self.expected: dict[str, int] = {}
+        self._denials = ""
 
     def _rules(self) -> list[UnixUser]:
         known = sorted({**self.former, **self.changed}.items())
@@ -123,9 +146,40 @@ class _Draft:
             self.texts[grant.name] = entry.value.decode() if entry else ""
             self.expected[ROWS + grant.name] = entry.revision if entry else 0
 
+    async def load_denials(self, policies: PolicyStore) -> None:
+        first = self.former.get(self._wanted.name)
+        if (
+            first is None
+            or not _is_grant(first)
+            or not all(_covers(first, one) for one in self._wanted.hosts)
+        ):
+            held = {self._wanted.name, *(first.policies if first else ())}
+            found = [rule for name in held for rule in await policies.rules_of(name)]
+            self._denials = "".join(
+                sorted({_line(one.path, ["deny"]) for one in found if one.allows & rules.DENY})
+            )
+
+    def lacking(self, paths: Sequence[str], capabilities: Sequence[str]) -> list[str]:
+        """Returns the paths that no grant has with these capabilities."""
+        grants = list(map(_capabilities, self.texts.values()))
+        return [path for path in paths if all({*capabilities} - {*had.get(path, ())} for had in grants)]
+
+    def common_hosts(self) -> list[str]:
+        """Returns the hosts on which all rules of the user's name hold. Raises InvalidArgument for none.
+
+        Release 0.3.0 used the hosts that were named last, and its scripts must not grant more now.
+        """
+        own = [rule for rule in self._rules() if rule.holder == self._wanted.name]
+        named = sorted({"*"}.union(*(rule.hosts for rule in own)))
+        if not (common := [host for host in named if all(_covers(rule, host) for rule in own)]):
+            raise errors.InvalidArgument(
+                "the earlier grants have no host in common: name some with --host, or all with --host '*'"
+            )
+        return common
+
     def allow(self, paths: Sequence[str], capabilities: Sequence[str], hosts: Sequence[str]) -> None:
         grant = next((one for one in self._grants() if {*one.hosts} == {*hosts}), None) or self._new(hosts)
-        text = self.texts.get(grant.name, "")
+        text = self.texts.get(grant.name) or self._denials
         had = _capabilities(text)
         if lines := [_line(path, capabilities) for path in paths if {*capabilities} - {*had.get(path, ())}]:
             text += "\n" if text and not text.endswith("\n") else ""
@@ -191,6 +245,12 @@ class _Draft:
             others = [policy for policy in rule.policies if policy != rule.name or not _is_grant(rule)]
             paths = _capabilities(self.texts.get(rule.name, ""))
             yield {"name": rule.name, "hosts": list(rule.hosts), "paths": paths, "policies": others}
+
+
+def _covers(rule: UnixUser, host: str) -> bool:
+    """Whether a rule holds on every host that the name or pattern `host` matches."""
+    is_name = not {*host} & {*"*?["}
+    return any(one in ("*", host) or (is_name and fnmatchcase(host, one)) for one in rule.hosts)
 
 
 def _is_grant(rule: UnixUser) -> bool:

@@ -11,7 +11,6 @@ exists from the start and gives uid 0 of every host all rights; it can be change
 """
 
 import json
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -21,6 +20,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.logins import names
+from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import (
     DONE,
     JSON,
@@ -37,7 +37,6 @@ CHANGES_LISTED: Final = 32
 ATTEMPTS: Final = 3  # to add to the list of changes, before it is emptied instead
 _PAGE: Final = 500
 _CHANGED: Final = "changed"
-_FURTHER_GRANT: Final = re.compile(r"((?:user|group)-.+)\.grant-\d+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +58,7 @@ class UnixUser:
     @property
     def holder(self) -> str:
         """The name of its user, which further grants for other hosts share (`user_grants.py`)."""
-        return found[1] if (found := _FURTHER_GRANT.fullmatch(self.name)) else self.name
+        return first_grant(self.name)
 
 
 ROOT_USER: Final = UnixUser(name="root", uid=0, policies=("root",))
@@ -168,15 +167,15 @@ class UnixUsers:
                     raise errors.NotFound
                 return SecretsResponse(data=asdict(known))
             case SecretsOperation.DELETE:
-                if known is not None:
-                    await self._write(name, None)
+                if gone := [one.name for one in self._users.values() if name in (one.name, one.holder)]:
+                    await self._write(dict.fromkeys(gone))
                 return DONE
         user = changed_rule(known or UnixUser(name=names.checked(name, "user name")), request.data)
         if "root" in user.policies and "root" not in request.caller.policies:
             raise errors.InvalidArgument("policies: only who has root can give it")
         if known is None and len(self._users) >= USERS_MAX:
             raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
-        await self._write(name, user)
+        await self._write({name: user})
         return DONE
 
     async def exists(self, path: str) -> bool:
@@ -186,9 +185,9 @@ class UnixUsers:
     async def tidy(self, now_ns: int) -> None:
         pass
 
-    async def _write(self, name: str, user: UnixUser | None) -> None:
+    async def _write(self, rules: Mapping[str, UnixUser | None]) -> None:
         for _ in range(ATTEMPTS):
-            rows, expected = await self.rows({name: user})
+            rows, expected = await self.rows(rules)
             with suppress(errors.Conflict):
                 await self._storage.commit(rows, expected)
                 return

@@ -1,5 +1,6 @@
 """Stores policies, and builds and caches the `Acl` of each caller."""
 
+import re
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
@@ -16,6 +17,15 @@ NAME_BYTES_MAX: Final = 128
 ACLS_KEPT: Final = 1_000
 POLICIES_KEPT: Final = 10_000
 _BUILT_IN: Final = ("root", "default")
+_FURTHER_GRANT: Final = re.compile(r"((?:user|group)-.+)\.grant-\d+")
+
+
+def first_grant(name: str) -> str:
+    """Returns user-ann for user-ann.grant-2 (`logins/user_grants.py`), and any other name as it is.
+
+    Deleting the first deletes the others too: that is how scripts for release 0.3.0 take all grants back.
+    """
+    return found[1] if (found := _FURTHER_GRANT.fullmatch(name)) else name
 
 
 class PolicyStore:
@@ -71,7 +81,8 @@ class PolicyStore:
         name = _normalized_name(name)
         if name in _BUILT_IN:
             raise errors.InvalidArgument(f"cannot delete {name!r} policy")
-        await self._storage.commit({ROWS + name: None})
+        further = [one for one in self.names() if first_grant(one) == name]
+        await self._storage.commit({ROWS + one: None for one in (name, *further)})
 
     async def acl(self, identity: CallerIdentity) -> Acl:
         """Returns the combined rules of a caller's policies. A policy that does not exist allows nothing."""

@@ -4,7 +4,7 @@ Load balancers choose nodes by these answers. Every node that reaches a majority
 of them reports itself as active.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -23,15 +23,18 @@ async def _always() -> bool:
 
 
 class NodeDescription(NamedTuple):
-    """The facts about this node that the status paths report.
+    """The facts about this node for the status paths and the built-in engines.
 
-    `has_majority` returns, within a few seconds, whether a read would succeed now.
+    `has_majority` returns, within a few seconds, whether a read would succeed now. `hosts` returns the
+    members' names, and `has_group` whether this host has a group of a name.
     """
 
     release: str = ""
     cluster_name: str = ""
     cluster_id: str = ""
     has_majority: Callable[[], Awaitable[bool]] = _always
+    hosts: Callable[[], Iterable[str]] = tuple
+    has_group: Callable[[str], bool] = lambda _: False
 
 
 ALONE: Final = NodeDescription()

@@ -88,12 +88,19 @@ class RepositorySettings:
     branch_adopted_ns: int = 0  # when a pushed branch became the default one
     named_ns: int = 0  # the time at which the names of people were meant, for `FormerNames`
 
-    def with_people(self, change: Callable[[str], str]) -> "RepositorySettings":
-        """Returns the settings with `change` applied to each name in the roles and rules."""
-        roles: dict[str, Any] = {role: tuple(map(change, getattr(self, role))) for role in ROLES}
+    def with_people(
+        self, change: Callable[[str], str], more: Callable[[Sequence[str]], Sequence[str]] = lambda _: ()
+    ) -> "RepositorySettings":
+        """Returns the settings with `change` applied to each name in the roles and rules, and with what
+        `more` adds to each list.
+        """
+
+        def changed(people: Sequence[str]) -> tuple[str, ...]:
+            return (*map(change, people), *more(people))
+
+        roles: dict[str, Any] = {role: changed(getattr(self, role)) for role in ROLES}
         rules = tuple(
-            replace(rule, who=tuple(map(change, rule.who)), reviewers=tuple(map(change, rule.reviewers)))
-            for rule in self.rules
+            replace(rule, who=changed(rule.who), reviewers=changed(rule.reviewers)) for rule in self.rules
         )
         return replace(self, rules=rules, **roles)
 
@@ -104,7 +111,11 @@ class RepositorySettings:
         """
         if (latest_ns := names.latest_ns) == self.named_ns:
             return self
-        return replace(self.with_people(lambda name: names.follow(name, self.named_ns)), named_ns=latest_ns)
+        present = self.with_people(
+            lambda name: names.follow(name, self.named_ns),
+            lambda people: names.host_groups(people, self.named_ns),
+        )
+        return replace(present, named_ns=latest_ns)
 
     def decide(self, who: Principal, action: SecretsOperation) -> Decision:
         """Decides whether the user may fetch (READ) or push (UPDATE), by its policies and its role."""

@@ -77,6 +77,7 @@ class PrincipalResolver:
             return user._replace(names=frozenset())
         groups = index.group_names(entity, (name[1:] for name in user.names if name.startswith("@")))
         names, name = user.names | {f"@{group}" for group in groups}, index.name_of(entity).lower()
+        names |= {*FormerNames(index).host_groups(user.names)}
         ids = frozenset({entity, *(index.named("group", group) for group in groups)} - {""})
         user = user._replace(signature=index.signature_of(entity), ids=ids, former_names=self.former_names)
         if not name or (user.is_named and name == generated_name("entity", entity)):

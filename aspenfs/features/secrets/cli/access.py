@@ -44,6 +44,8 @@ def allow(
 
     USER is a user of this host or a uid, or @NAME for the processes whose primary group that is. What was
     allowed before stays, on its own hosts. All grants of USER are printed afterwards.
+
+    Without --host, a new path holds only where all earlier grants of USER do. --host '*' is every host.
     """
     _change_grants(settings, "allow", user, paths, writes, hosts)
 
@@ -71,7 +73,7 @@ def _change_grants(
     data = {
         verb: [place for path in paths for place in _policy_paths(settings, path)],
         "uid" if kind == "user" else "gid": number,
-        "hosts": [host for given in hosts for host in given.split(",")] or ["*"],
+        **({"hosts": [host for given in hosts for host in given.split(",")]} if hosts else {}),
         "write": writes,
     }
     with new_request("allow is unknown"):

@@ -7,7 +7,7 @@ import trio
 
 from aspenfs import errors
 from tests.support.forge.hosted import in_trio
-from tests.support.secrets.people import Place, believing, suspend_commits  # noqa: F401 – a fixture
+from tests.support.secrets.people import Place, believing, rule, suspend_commits  # noqa: F401 – a fixture
 
 
 @in_trio
@@ -46,3 +46,39 @@ async def test_a_link_merges_generated_entities_and_a_refused_edit_changes_nothi
         with pytest.raises(errors.InvalidArgument, match=cause):
             await at.write(f"identity/{kind}/edit", name="new", **data)
     assert at.store.revision == revision
+
+
+@in_trio
+async def test_an_edit_needs_exactly_the_rights_for_its_single_changes():
+    at = await Place().start()
+    await at.login("ann")
+    unix = (await at.read("sys/auth"))["unix/"]["accessor"]
+    for kind, data, more in (
+        ("entity", {"aliases": [f"{at.accessor}:ann", f"{unix}:77"]}, {"entity/merge"}),
+        ("group", {"alias": f"{unix}:77"}, set()),
+    ):
+        needed = {f"lookup/{kind}", kind, f"{kind}-alias", *more}
+        edit = partial(at, "update", f"identity/{kind}/edit", {"name": "new", **data})
+        for lacking in needed:
+            token = await at.token(rule("identity/*", "update", "sudo") + rule(f"identity/{lacking}", "deny"))
+            revision = at.store.revision
+            with pytest.raises(errors.AccessDenied, match=f"identity/{lacking}$"):
+                await edit(token=token)
+            assert at.store.revision == revision
+        await edit(token=await at.token("".join(rule(f"identity/{one}", "update") for one in needed)))
+
+
+@in_trio
+async def test_rules_on_parameters_bind_the_edit_of_a_group():
+    at = await Place().start()
+    token = await at.token("""
+        path "identity/lookup/*" { capabilities = ["update"] }
+        path "identity/group" {
+            capabilities = ["update"]
+            allowed_parameters = {"name" = ["ops"], "type" = [], "member_entity_ids" = []}
+        }""")
+    wanted = {"name": "ops", "add_ids": [await at.entity("ann")], "policies": None}
+    await at("update", "identity/group/edit", wanted, token=token)
+    for other in ({"name": "admins"}, {"policies": "a"}, {"policies": ""}):
+        with pytest.raises(errors.AccessDenied):
+            await at("update", "identity/group/edit", wanted | other, token=token)

@@ -9,9 +9,10 @@ from aspenfs.access.core.identity.index import TOKEN, UNIX
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.host.accounts import has_group
 from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import FOR_MAIN, MAIN, Team
-from tests.support.secrets.people import ACCOUNT, STRANGER, Place, believing  # noqa: F401 – a fixture
+from tests.support.secrets.people import ACCOUNT, STRANGER, Place, believing, rule  # noqa: F401 – a fixture
 
 
 class Company(Place):
@@ -222,3 +223,31 @@ async def test_a_role_can_be_disabled_on_a_node_without_identities():
     await at.write(f"identity/entity/id/{auth['entity_id']}", disabled=True)
     with pytest.raises(errors.AccessDenied, match="disabled"):
         await at.readable(auth)
+
+
+@in_trio
+async def test_a_group_of_the_host_keeps_its_roles_when_a_namesake_goes():
+    at, name = await Company().start(), grp.getgrgid(0).gr_name
+    at.core.opened().identities.has_group = has_group
+    eve = await at.person("eve", "1")
+    for leave in (
+        lambda: at.rename(name, "eng", "group"),
+        lambda: at("delete", f"identity/group/name/{name}"),
+    ):
+        await at.grant(f"@{name}")
+        await at.write("identity/group", name=name)
+        await leave()
+        await at.group(name, member_entity_ids=[eve["entity_id"]])
+        await at.save_policy()
+        assert at.settings.may_write(at.people.who(ACCOUNT.uid, 0))
+        assert await at.writers(eve) == [False]
+
+
+@in_trio
+async def test_reusing_a_name_warns_of_the_paths_that_policies_build_from_it():
+    at = await Company().start()
+    await at.write("sys/policies/acl/home", policy=rule("home/{{identity.entity.name}}/*"))
+    for count in (0, 1):
+        assert len((await at("update", "identity/entity", {"name": "Ann"})).warnings) == count
+        assert not (await at("update", "identity/entity", {"name": "Ann"})).warnings
+        await at("delete", "identity/entity/name/ann")

@@ -7,6 +7,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.logins.users import UnixUsers
+from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.core.unsealed import USERS
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
@@ -16,7 +17,7 @@ RULE, POLICY = "auth/unix/users/user-ann", "sys/policies/acl/user-ann"
 
 
 async def change(secrets, token="", **data):
-    await secrets("update", RULE, {"uid": 7, **data}, token=token)
+    return await secrets("update", RULE, {"uid": 7, **data}, token=token)
 
 
 async def rights(secrets):
@@ -39,7 +40,7 @@ async def test_each_grant_keeps_its_hosts_and_disallow_is_the_inverse():
     for data, expected in (
         ({"allow": "a", "hosts": "x"}, ["a", "", ""]),
         ({"allow": "b", "hosts": "y,z", "write": True}, ["a", "B", "B"]),
-        ({"allow": "c"}, ["ac", "Bc", "Bc"]),
+        ({"allow": "c", "hosts": "*"}, ["ac", "Bc", "Bc"]),
         ({"disallow": "b", "hosts": "y", "write": True}, ["ac", "bc", "Bc"]),
         ({"disallow": "b", "hosts": "z"}, ["ac", "bc", "c"]),
         ({"disallow": "a,b,c"}, ["", "", ""]),
@@ -92,3 +93,46 @@ async def test_a_new_grant_does_not_revive_the_policy_of_a_deleted_rule():
     await secrets("delete", RULE)
     await change(secrets, allow="b")
     assert await rights(secrets) == ["b"] * 3
+
+
+@in_trio
+async def test_a_grant_without_hosts_holds_only_where_all_earlier_ones_do():
+    secrets = await Secrets().init()
+    await secrets("update", RULE, {"uid": 7, "hosts": "x,y"})
+    for _ in range(2):
+        for data in ({"allow": "a"}, {"allow": "b", "hosts": "y,z"}, {"allow": "c"}):
+            await change(secrets, **data)
+        await change(secrets, allow="b", hosts="z")
+        assert await rights(secrets) == ["a", "abc", "b"]
+    with pytest.raises(errors.InvalidArgument, match="no host in common"):
+        await change(secrets, allow="d")
+
+
+@pytest.mark.parametrize("deleted", [RULE, POLICY])
+@in_trio
+async def test_deleting_the_first_rule_or_policy_ends_the_grants_on_all_hosts(deleted):
+    secrets = await Secrets().init()
+    for _ in range(2):
+        for host in "xy":
+            await change(secrets, allow="a", hosts=host)
+        assert await rights(secrets) == ["a", "a", ""]
+        await secrets("delete", deleted)
+        assert await rights(secrets) == [""] * 3
+
+
+@in_trio
+async def test_a_grant_on_another_host_keeps_what_the_user_is_denied():
+    secrets = await Secrets().init()
+    await secrets("update", POLICY, {"policy": rule("a", "deny")})
+    await secrets("update", "sys/policies/acl/limit", {"policy": rule("b", "deny")})
+    await secrets("update", RULE, {"uid": 7, "hosts": "x", "policies": "limit"})
+    for host in "xy":
+        await change(secrets, allow="*", hosts=host)
+    assert await rights(secrets) == ["cd", "cd", ""]
+
+
+@in_trio
+async def test_a_host_that_is_no_member_gets_a_warning():
+    secrets = await Secrets(node=NodeDescription(hosts=lambda: ["Web1"])).init()
+    (warning,) = (await change(secrets, allow="a", hosts="WEB1,web*,wbe1")).warnings
+    assert "'wbe1'" in warning

@@ -57,6 +57,7 @@ class _Path(ApiRoute):
             path,
             sudo=sudo,
             is_login=False,
+            admitted_as="",
             is_open=is_open,
             **{verb: pair[1] for verb, pair in pairs.items()},
         )
