@@ -135,6 +135,9 @@ def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None
     aspen("secrets allow 4711 secret/")
     file = alone.mountpoint / "secrets/secret/deep/down"
     assert subprocess.check_output(["cat", file], user=4711, group=4711, extra_groups=[]) == b"1"
+    aspen("secrets allow 4712 secret/deep/")
+    rights = json.loads(aspen("access who secret/deep/ --json"))["rights"]
+    assert {one["action"] for one in rights if one["name"] == "4712"} == {"read", "list"}
     said = aspen("secrets allow 4711 secret/a --write --host other")
     assert "4711 may read secret/\n4711 may write secret/a on other\n" in said
     assert "no member is called 'other'" in said

@@ -22,6 +22,7 @@ from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.host.accounts import find_account
 from aspenfs.limits import STORE_KEY_BYTES_MAX
+from aspenfs.state_machine.levels import FORMER_NAMES
 
 POLICY_PATH: Final = "sys/access"
 _TOPS: Final = ("secrets", "kv", "forge", "topics", "exports")
@@ -56,7 +57,17 @@ class RightsMethods:
             notes.append("this node is sealed, so tokens, logins, SSH keys and policies are left out")
         if not self._admits_users:
             notes.append("this mount lacks allow_other, so other local users cannot use their rights here")
+        if not core.store.alone and core.store.level < FORMER_NAMES:
+            notes.append("members with release 0.3.0 or older apply deny and disabled to fewer requests")
         return notes
+
+    def _scope(self, path: str) -> list[str]:
+        """Returns the notes on what an answer about `path` leaves out."""
+        if path.startswith("secrets/") and path.endswith("/*"):
+            return ["this is for a new secret in that folder: single secrets can have other rules"]
+        if path.startswith(("kv/", "forge/", "topics/")) and len(self._hosts()) > 1:
+            return [f"local users are shown for {self._core.host()} only: ask the other members for theirs"]
+        return []
 
     async def _credentials(self, users: Iterable[str]) -> list[Credential]:
         return await all_credentials(self._core, list(self._hosts().values()), users)
@@ -112,7 +123,7 @@ class RightsMethods:
         users = (await known_users(self._core)).union(*(one.users(path) for one in self._features()))
         for credential in await self._credentials(users):
             rights += (row for row in await self._rows([credential], path) if row["allowed"])
-        return {"path": path, "rights": rights, "notes": notes}
+        return {"path": path, "rights": rights, "notes": notes + self._scope(path)}
 
     async def _check(self, call: Call) -> JSON:
         notes, path, action = await self._admit(call), _path(call), _text(call, "action")
@@ -126,7 +137,7 @@ class RightsMethods:
             "path": path,
             "allowed": any(row["allowed"] for row in asked),
             "decisions": asked,
-            "notes": notes,
+            "notes": notes + self._scope(path),
         }
 
     async def _show(self, call: Call) -> JSON:
@@ -176,6 +187,8 @@ def _path(call: Call) -> str:
     for prefix in ("kv/", "keys/", "secrets/keys/"):
         if path.startswith(prefix) and path != prefix:
             return f"kv/{path.removeprefix(prefix)}"  # all its slashes belong to the key
+    if path.endswith("/") and path.lstrip("/").partition("/")[0] not in _TOPS[1:]:
+        path += "*"  # a folder of secrets, as `aspen secrets allow` takes it
     top, _, below = (path := clean(path)).partition("/")
     if top == "files":
         raise errors.InvalidArgument(

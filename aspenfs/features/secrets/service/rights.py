@@ -55,6 +55,7 @@ class SecretRights(ResourceRights):
                 SecretsOperation(verb),
                 f"{mount.path}/{kind}{name}".rstrip("/") if kind else path,
             )
+            asked = asked.removesuffix("/*") if verb == "list" else asked
             target = RequestTarget(mounts, await mounts.find(asked), asked, operation)
             if credential.kind in ("ssh-key", "anonymous") and not target.is_open:
                 continue
