@@ -52,7 +52,7 @@ MISSING: Final[Mapping[int, str]] = {
     SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
     SAFE_PASSES: "there are no snapshots, and sys/rotate is refused during the pass of the last rotation",
-    5: "new features that change what the cluster stores stay off",
+    FORMER_NAMES: "rights go by names, producers are checked less strictly, and the root key stays as it is",
 }
 
 
