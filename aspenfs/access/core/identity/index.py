@@ -81,8 +81,8 @@ class IdentityIndex:
 
     def of_account(self, uid: int | None, name: str) -> str:
         """Returns the entity of a local user: the one with its uid or name as an alias, or else the one of
-        its name, unless that is another local user's. A disabled entity keeps that user through a rename.
-        Root has none.
+        its name, unless that is another local user's. An entity keeps that user through a rename, if it is
+        disabled or the account was there by then. Root has none.
         """
         if uid == 0:
             return ""
@@ -92,7 +92,8 @@ class IdentityIndex:
         if not namesake and (times := self.below("former", name.lower())):
             former = self.one("former", name.lower(), times[-1])
             former = self.one("merged", former) or former
-            namesake = former if self.is_disabled(former) else ""
+            is_kept = self.one("former", f"user/{uid}", times[-1]) and self.name_of(former)
+            namesake = former if is_kept or self.is_disabled(former) else ""
         return namesake if namesake and not self.account_of(namesake) else ""
 
     def local_groups(self, names: Iterable[str]) -> list[str]:

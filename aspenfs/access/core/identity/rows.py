@@ -286,7 +286,7 @@ class IdentityEdit:
         if uid is not None and self._rows.index.of_account(uid, name) != former.id:
             name = f"entity:{former.id}"  # the name has denoted somebody else's account, and goes on doing so
         if wanted is not None or any(one and former.id in one.merged for one in self._written.values()):
-            return [name]
+            return [name] if uid is None or former.alias_in(UNIX) else [name, f"user/{uid}"]
         others = [alias.key for alias in former.aliases if alias.accessor in (UNIX, TOKEN)]
         others += [id_ for id_ in (former.id, *former.merged) if ":" in id_]  # those of AppRoles
         return [name, *(ALIAS + other for other in others)]

@@ -76,9 +76,11 @@ class RightsMethods:
         """Returns the credentials of an entity, a local user, a role or a client, or one token."""
         account, index = find_account(name), IdentityIndex(self._core.store)
         entity = index.named(ENTITY, name) or (name if index.name_of(name) else "")
-        everything = await self._credentials(
-            [name, index.account_of(entity) or index.name_of(entity).lower()]
+        users = [name, index.account_of(entity) or index.name_of(entity).lower()]
+        users += (
+            one.removeprefix("user/") for one in index.below("former") if entity and one.startswith("user/")
         )
+        everything = await self._credentials(users)
         if own := next((one for one in everything if one.user and not entity), None):
             entity = own.subject.identity.person.id  # the local user's
         uid = account.uid if account else int(name) if name.isdecimal() else -1

@@ -251,3 +251,19 @@ async def test_reusing_a_name_warns_of_the_paths_that_policies_build_from_it():
         assert len((await at("update", "identity/entity", {"name": "Ann"})).warnings) == count
         assert not (await at("update", "identity/entity", {"name": "Ann"})).warnings
         await at("delete", "identity/entity/name/ann")
+
+
+@in_trio
+async def test_a_local_user_without_an_alias_keeps_roles_and_deny_through_a_rename():
+    at = await Company().start()
+    await at.write("sys/policies/acl/no", policy=rule("topics/*", "deny"))
+    id_ = await at.entity("daemon", policies="no")
+    await at.grant("daemon")
+    await at.rename("daemon", "other")
+    assert at.settings.may_write(at.people.who(ACCOUNT.uid))
+    assert at.core.local.subject(ACCOUNT.uid).acl.limit.has_deny("topics/t")
+    index = at.core.opened().identities.index
+    assert f"user/{ACCOUNT.uid}" in index.below("former")
+    assert [index.of_account(uid, "daemon") for uid in (ACCOUNT.uid, 4711)] == [id_, ""]
+    await at("delete", "identity/entity/name/other")
+    assert not index.of_account(ACCOUNT.uid, "daemon")
