@@ -35,9 +35,10 @@ class FailedLogins:
         self, mount: str, caller: CallerIdentity, path: str = "", data: JSON = NO_DATA
     ) -> Iterator[None]:
         """Counts a failure of the enclosed login. Raises Overloaded if such logins have failed too often."""
-        source, leaf = (mount, source_of(caller)), caller.certificates[:1]
-        role = str(data.get("role_id") or data.get("role") or "").strip().lower()
-        name = *source, _digest(path.lower(), role, leaf)
+        source = mount, source_of(caller)
+        # Only the first of these counts, or varying one that the method ignores would allow more guesses.
+        who = path.removeprefix("auth/").partition("/login/")[2] or data.get("role_id") or data.get("role")
+        name = *source, _digest(path.lower(), str(who).strip().lower() if who else caller.certificates[:1])
         same = *name, _digest(sorted(data.items()))
         limits: dict[tuple[object, ...], tuple[int, str]] = {
             same: (INTERVAL_NS, "with these credentials"),
