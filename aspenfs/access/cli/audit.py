@@ -230,6 +230,10 @@ def search(settings: GlobalOptions, name: str, count: int, since: str, until: st
     flush()
     if len(found) > len(records):
         click.echo("aspen: there are older records too; -n 0 prints all", err=True)
+    if removed := answer.result["removed"]:
+        click.echo(
+            f"aspen: removed members have their records on their disks: {', '.join(removed)}", err=True
+        )
     if missing := answer.result["missing"]:
         causes = "; ".join(f"{member}: {cause}" for member, cause in sorted(missing.items()))
         raise Failure(

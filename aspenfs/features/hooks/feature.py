@@ -17,6 +17,7 @@ HOOKS_FILE: Final = "/etc/aspenfs/hooks.toml"  # says what hooks may do on this 
 
 
 def _make_service(resources: Resources) -> HookService:
+    from aspenfs.access.core.router import AccessCore
     from aspenfs.events.core.stream import EventStream
     from aspenfs.features.cluster_status.api import ClusterTree
     from aspenfs.features.hooks.core.registry import HookRegistry
@@ -25,7 +26,10 @@ def _make_service(resources: Resources) -> HookService:
 
     cluster = resources.part(ClusterTree)
     registry = HookRegistry(resources.store, resources.part(EventStream))
-    files = HookFiles(registry, resources.clock.time_ns, resources.uid, resources.gid, cluster.mount)
+    subjects = resources.part(AccessCore).local.subject
+    files = HookFiles(
+        registry, resources.clock.time_ns, resources.uid, resources.gid, cluster.mount, subjects=subjects
+    )
     cluster.attach(b"hooks", files)
     return HookService(resources, registry)
 

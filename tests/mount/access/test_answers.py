@@ -80,6 +80,16 @@ def test_another_member_shows_what_a_person_has_done_with_git_by_every_way(site)
     assert searched(site, "bob") == []
 
 
+def test_hooks_that_are_changed_as_files_are_recorded(site):
+    site.node.sh("""cd cluster/hooks; text='events = ["kv.write"]\nexec.command = ["/bin/true"]'
+        echo "$text" > h.toml; echo "$text" > draft; mv draft h.toml
+        echo wrong > h.toml || true; rm h.toml""")
+    records = [one for one in searched(site, "root") if one.get("act", "").startswith("hook.")]
+    assert [one["act"] for one in records if one["result"] == "ok"] == ["hook.put", "hook.put", "hook.remove"]
+    assert ("hook.put", "cluster", "InvalidArgument") in acts(records)
+    assert all(one["details"] == {"name": "h"} for one in records)
+
+
 def test_acts_of_administration_are_recorded_without_their_credentials(site, tmp_path):
     aspen = Aspen(site.cluster[1].state)
     ticket = site.admin.call("ticket.create", ttl_s=60)["ticket"]
@@ -291,3 +301,6 @@ def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
     said = aspen("audit search eve", REFUSED)
     assert "git.push" in said
     assert "some members are missing" in said
+    site.node.insist("member", "remove", "n3")
+    site.cluster.wait_for(lambda: not site.node.call("audit.search", name="eve")["missing"])
+    assert site.node.call("audit.search", name="eve")["removed"] == ["n3"]

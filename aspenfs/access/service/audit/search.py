@@ -91,7 +91,7 @@ def read_page(directory: Path, query: AuditQuery, before: int, count: int) -> di
 
 
 class AuditSearch:
-    """Searches all members, and answers their searches. `names` returns the members' names by node id."""
+    """Searches all members, and answers their searches. `names` includes removed members, by node id."""
 
     def __init__(
         self, core: AccessCore, peers: PeerRequests | None, names: Callable[[], Mapping[int, str]]
@@ -118,7 +118,8 @@ class AuditSearch:
     async def handle(self, call: Call) -> Mapping[str, Any]:
         """Sends, as lists of JSON texts, the newest `count` records of `name` in each trail of each member.
 
-        `since` and `until` bound their times. Returns `missing`: the error of each member that has failed.
+        `since` and `until` bound their times. Returns `missing`: the error of each member that has failed,
+        and `removed`: the names of former members, which are not asked.
         """
         core = self._core
         subject = by_process(core.local.subject(call.uid, call.gid), call.pid)
@@ -149,10 +150,12 @@ class AuditSearch:
                 except errors.AspenError as error:
                     missing[member] = str(error) or type(error).__name__
 
+            members = {core.store.node_id: core.host(), **(core.members.names() if core.members else {})}
             async with trio.open_nursery() as nursery:
-                for node, member in {core.store.node_id: core.host(), **self._names()}.items():
+                for node, member in members.items():
                     nursery.start_soon(search, node, member)
-        return {"missing": missing}
+        removed = {name for node, name in self._names().items() if node not in members}
+        return {"missing": missing, "removed": sorted(removed)}
 
     async def _ask(self, node: int, body: Mapping[str, Any]) -> Any:
         if node == self._core.store.node_id:

@@ -10,11 +10,13 @@ import itertools
 import os
 import stat
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.access.core.audit.acts import administering, by_process
+from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.cluster_status.api import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
@@ -49,6 +51,10 @@ def _digest(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()
 
 
+def _ids(caller: Caller | None) -> Sequence[int]:
+    return () if caller is None else (caller.uid, caller.gid, caller.pid)
+
+
 class HookFiles:
     """The `Subdirectory` of cluster/ that shows the hooks' declarations."""
 
@@ -59,6 +65,8 @@ class HookFiles:
         uid: int,
         gid: int,
         mount: Mount | None = None,
+        *,
+        subjects: SubjectOfUser = unrestricted,
     ) -> None:
         self._registry, self._store, self._time_ns, self._owner = (
             registry,
@@ -66,7 +74,7 @@ class HookFiles:
             time_ns,
             (uid, gid),
         )
-        self._mount = mount or Mount()
+        self._mount, self._subjects = mount or Mount(), subjects
         self._last_inherited = SUBDIRECTORY  # the numbers up to this one are those of earlier daemons
         self._numbers = itertools.count(SUBDIRECTORY + 1)
         self._inos: dict[bytes, int] = {}
@@ -101,6 +109,11 @@ class HookFiles:
         """
         if caller is not None and caller.uid not in (0, self._owner[0]):
             raise errors.AccessDenied("hooks are for root and the daemon's user")
+
+    def _audited(self, method: str, hook: str, by: Sequence[int]) -> AbstractContextManager[None]:
+        """Records a change as its control method does. `by` has uid, gid and pid, if they are known."""
+        uid, gid, pid = by or (*self._owner, 0)
+        return administering(by_process(self._subjects(uid, gid), pid), method, {"name": hook})
 
     # --- reading ---
 
@@ -138,7 +151,7 @@ class HookFiles:
             raise errors.IsADirectory(ino)
         text = self._text(ino)
         content = None if text is None or flags & os.O_TRUNC else text.content
-        return OpenHookFile(self, ino, content, flags, caller.pid)
+        return OpenHookFile(self, ino, content, flags, caller.pid, by=_ids(caller))
 
     def forgotten(self, ino: int) -> None:
         if ino in self._names:
@@ -157,11 +170,11 @@ class HookFiles:
         self._last_inherited = max(SUBDIRECTORY, last_ino)
         self._numbers = itertools.count(self._last_inherited + 1)
 
-    def reopen(self, ino: int, description: bytes | tuple[bytes, int, int, bool]) -> OpenFile:
+    def reopen(self, ino: int, description: bytes | tuple[Any, ...]) -> OpenFile:
         """Returns an open file with its text. After a crash that is a reader's, and must be unchanged."""
         text = self._text(ino)
         if isinstance(description, tuple):
-            file = OpenHookFile(self, ino, *description[:3])
+            file = OpenHookFile(self, ino, *description[:3], by=description[4:])
             if description[3]:
                 file.resize(len(file.buffer))  # which counts as a change
             return file
@@ -200,7 +213,8 @@ class HookFiles:
     async def unlink(self, name: bytes, caller: Caller | None) -> None:
         self._check(caller)
         if self._drafts.pop(name, None) is None:
-            await self._registry.remove(_hook_of(name))
+            with self._audited("hook.remove", _hook_of(name), _ids(caller)):
+                await self._registry.remove(_hook_of(name))
         self.forgotten(self._inos.get(name, 0))
 
     async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None:
@@ -215,7 +229,8 @@ class HookFiles:
         for edit in [edit for edit in self.edits if edit.ino == ino]:
             await edit.commit()
         draft = self._drafts[name]
-        await self._save(new_name, draft.content if draft.source is None else draft.source.whole_for_rename())
+        content = draft.content if draft.source is None else draft.source.whole_for_rename()
+        await self._save(new_name, content, _ids(caller))
         self._drafts.pop(name, None)
         self.forgotten(ino)
         self.forgotten(self._inos.get(new_name, 0))
@@ -227,17 +242,18 @@ class HookFiles:
         if (name := self._names.get(ino, b"")) in self._drafts:
             self._drafts[name] = replace(self._drafts[name], source=buffer)
 
-    async def save(self, ino: int, content: bytes) -> None:
+    async def save(self, ino: int, content: bytes, by: Sequence[int] = ()) -> None:
         if ino in self._names:  # else it was unlinked
-            await self._save(self._names[ino], content)
+            await self._save(self._names[ino], content, by)
 
-    async def _save(self, name: bytes, content: bytes) -> None:
+    async def _save(self, name: bytes, content: bytes, by: Sequence[int]) -> None:
         if not (hook := _hook_of(name)):
             self._draft(name, content)
             return
         note = name.removesuffix(_SUFFIX)[:200] + b".error"
         try:
-            await self._registry.declare(hook, decode_text(content), self._time_ns())
+            with self._audited("hook.put", hook, by):
+                await self._registry.declare(hook, decode_text(content), self._time_ns())
         except errors.AspenError as error:
             self._draft(note, f"{error}\n".encode())
             raise
@@ -254,8 +270,17 @@ class OpenHookFile(DraftFile):
 
     explains_errors = True
 
-    def __init__(self, files: HookFiles, ino: int, content: bytes | None, flags: int, pid: int) -> None:
-        self._files, self.ino, self._pid = files, ino, pid
+    def __init__(
+        self,
+        files: HookFiles,
+        ino: int,
+        content: bytes | None,
+        flags: int,
+        pid: int,
+        *,
+        by: Sequence[int] = (),
+    ) -> None:
+        self._files, self.ino, self._pid, self._by = files, ino, pid, by
         self._writes = flags & os.O_ACCMODE != os.O_RDONLY
         too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
         buffer = Buffer(content or b"", _BYTES_MAX, too_large)
@@ -270,15 +295,17 @@ class OpenHookFile(DraftFile):
     def describe(self) -> bytes | None:
         return None if self._writes else _digest(self.buffer.whole())
 
-    def describe_privately(self) -> tuple[bytes, int, int, bool] | None:
+    def describe_privately(self) -> tuple[Any, ...] | None:
+        if not self.buffer.is_whole:
+            return None
         flags = os.O_RDWR if self._writes else os.O_RDONLY
-        return (self.buffer.whole(), flags, self._pid, self._is_changed) if self.buffer.is_whole else None
+        return self.buffer.whole(), flags, self._pid, self._is_changed, *self._by
 
     def is_written_by(self, thread: int) -> bool:
         return self._writes and same_process(thread, self._pid)
 
     async def store(self, content: bytes) -> None:
-        await self._files.save(self.ino, content)
+        await self._files.save(self.ino, content, self._by)
 
     async def commit(self) -> None:
         await self.flush()
