@@ -201,9 +201,15 @@ def _recipient(file: Path) -> str:
 
 def write_key_file(file: Path, text: str) -> None:
     """Creates a file that only its owner can read. Raises OSError, also if it exists."""
-    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "w", encoding="ascii") as new:
-        new.write(text)
-    user_files.sync(file)  # the only copy: it is on the disk before anything depends on it
+    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
+    try:
+        with open(descriptor, "w", encoding="ascii") as new:
+            new.write(text)
+        user_files.sync(file)  # the only copy: it is on the disk before anything depends on it
+    except OSError as error:
+        with suppress(OSError):
+            file.unlink()  # the next run would take it for a key
+        raise OSError(error.errno, error.strerror, str(file)) from None
 
 
 def read_recipient(file: Path) -> str:

@@ -53,8 +53,8 @@ def replace_root(
     key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep FILE and
     run the same command again, on any unsealed member.
     """
-    if str(file) == "-":
-        raise click.UsageError("FILE cannot be standard output: the shares are read back from it")
+    if user_files.output_descriptor(str(file)) is not None or (os.path.exists(file) and not file.is_file()):
+        raise click.UsageError("FILE must be a regular file, not a stream: the shares are read back from it")
     recipients = _recipients(openers)
     status = ask(settings, "read", "sys/root-key")["data"]
     require_outside_mounts(file)
@@ -62,10 +62,17 @@ def replace_root(
         _write_shares(settings, file, shares, threshold)
     new, check = _read_shares(file, shares, threshold)
     if check == status["check"]:
+        if absent := sorted(recipients.keys() - status["openers"]):
+            raise Failure(
+                f"the shares in {file} are in force already, without the openers {_listed(absent)}",
+                advice="keep these shares, and run `aspen secrets opener add NAME KEY`",
+            )
         _note(f"nothing is changed: the shares in {file} are in force; for another key, name a new file")
     else:
         _note(f"other members that get the new key: {_listed(status['members'])}")
         _note(f"openers that are removed: {_listed(sorted(status['openers'] - recipients.keys()))}")
+        if recipients:
+            _note(f"openers whose keys must never have been on a lost host: {_listed([*recipients])}")
         if status["removed_since_ca"]:
             _note(
                 f"a thief of {_listed(status['removed_since_ca'])} could get the new key as a member: "
@@ -90,6 +97,7 @@ def replace_root(
         f"The root key was replaced at {status['replaced_time']}. Openers: {_listed(status['openers'])}."
     )
     click.echo(f"Hand out the shares in {file}, and delete it. Keep the former shares for older backups.")
+    click.echo("On each host with unseal=FILE, `aspen status` says if that file needs a new key.")
     for name, cause in status.get("sealed_members", {}).items():
         click.echo(f"{name} needs an opener or the new shares: {cause}")
     click.echo("\nA thief of the former key may still have these.")
@@ -111,8 +119,15 @@ def _recipients(openers: Sequence[str]) -> Mapping[str, str]:
             raise click.UsageError(f"--opener {name}: give each opener once, as NAME=FILE or NAME=age1…")
         if not key.startswith("age1"):
             require_outside_mounts(Path(key))
-        with failures():
-            found[name] = key if key.startswith("age1") else read_recipient(Path(key))
+        try:
+            with failures():
+                found[name] = key if key.startswith("age1") else read_recipient(Path(key))
+        except Failure as failure:
+            failure.advice = (
+                f"--opener {name} needs a key of `aspen secrets keygen`; a SOPS file is no opener, and gets "
+                "the share of --shares 1 as its unseal_key"
+            )
+            raise
     return found
 
 
