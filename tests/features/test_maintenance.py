@@ -45,7 +45,7 @@ def test_upkeep_outlives_a_failure(
         part = MagicMock(audit=trail, seal=AsyncMock(is_outdated=False))
         assert record.run is not None
         with patch(work, fail_once), trio.move_on_after(1000):
-            await record.run(Mock(is_removed=bool), part)
+            await record.run(Mock(is_removed=bool, options={}), part)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert began_s[1] - began_s[0] == pause_s

@@ -30,9 +30,14 @@ class SecretsMonitor:
 
     def warnings(self) -> list[ClusterProblem]:
         losses = [loss for trail in self._trails for loss in trail.losses()]
+        if (failure := self._seal.file_failure) and self._seal.is_open and self._seal.was_replaced:
+            cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
+            return [ClusterProblem(cause, "put a current opener's key or unseal_key into it"), *losses]
         if not figures(self._seal).get("sealed"):
             return losses
         advice = "run `aspen secrets unseal`; with -o unseal=FILE a node opens them when it is mounted"
+        if self._seal.is_outdated:
+            advice = str(self._seal.refusal())
         return [ClusterProblem("the secrets are sealed on this node", advice), *losses]
 
     def series(self) -> dict[str, float]:

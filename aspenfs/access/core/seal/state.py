@@ -5,6 +5,7 @@ The inputs are rows that are readable while sealed: the share sets (`share_sets.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -100,6 +101,7 @@ class Seal:
         self._is_initializing = False
         self._is_removed = False
         self.is_outdated = False  # it has sealed itself, since its root key was replaced
+        self.file_failure = ""  # why the file of `unseal=` does not open the secrets
         self._offered_root = b""  # of the set to which the last share belonged
 
     @property
@@ -237,10 +239,17 @@ class Seal:
         Raises AccessDenied if none of the identities was registered with `add_opener`.
         """
         self._check_member()
+        await self._use_file("open_by_file", path)
+        await self._load_keyring()
+
+    async def check_file(self, path: str) -> None:
+        """Raises what `unseal_by_file` would on a sealed node, and changes nothing."""
+        await self._use_file("check_file", path)
+
+    async def _use_file(self, method: str, path: str) -> None:
         config, ring = self.needed(), self._store.get(KEYRING)
         assert ring is not None
-        await self.keys.ask("open_by_file", path, config.root, list(config.wraps.values()), ring.value)
-        await self._load_keyring()
+        await self.keys.ask(method, path, config.root, list(config.wraps.values()), ring.value)
 
     async def _load_keyring(self) -> None:
         """Reloads the keyring after an unseal, since the key process may have been unsealed already with an
@@ -455,6 +464,13 @@ class Seal:
         """Loads the root key if it was replaced. Seals this node and raises Sealed if it did not get it."""
         while self.keys.term and self._is_root_newer() and await self.refresh():
             pass
+
+    @property
+    def was_replaced(self) -> bool:
+        """Whether the root key has ever been replaced. False if the state cannot be read."""
+        with suppress(errors.Corrupt, errors.Diverged):
+            return self._store.get(ROOT) is not None
+        return False
 
     def _is_root_newer(self) -> bool:
         row = self._store.get(ROOT)

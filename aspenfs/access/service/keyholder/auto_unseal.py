@@ -38,15 +38,16 @@ class AutoUnseal:
         self._core, self._store, self._path = core, store, path
         self._settled = trio.Event()
         self._has_majority = False
-        self._failure = ""
+        self._seal = core.seal
+        self._checked: object = None  # the inputs of the last `check`
 
     async def run(self) -> None:
         """Tries the file until the node is unsealed, by this file or in any other way."""
-        seal = self._core.seal
+        seal, self._checked = self._seal, None
         with trio.move_on_after(UNSEAL_MAJORITY_S):
             await self._wait_for_majority()
         if not self._has_majority and not self._has_secrets():
-            self._failure = _NO_MAJORITY  # the others may have secrets, so none are made here
+            self._seal.file_failure = _NO_MAJORITY  # the others may have secrets, so none are made here
             self._settled.set()
             await self._wait_for_majority()
         tried: object = None
@@ -59,8 +60,24 @@ class AutoUnseal:
                     continue
             self._settled.set()
             await trio.sleep(LOOK_S)
-        self._failure = ""
+        self._seal.file_failure = ""
         self._settled.set()
+
+    async def check(self) -> None:
+        """Notes whether the file would unseal this unsealed node at its next start."""
+
+        def look() -> object:  # a pipe would block the key process
+            return self._file_identity() if os.path.isfile(self._path) else None
+
+        # In a thread, since release 0.3.0 accepted a file that this daemon serves.
+        file = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
+        if file is not None and (inputs := (self._seal.config, file)) != self._checked:
+            try:
+                await self._seal.check_file(self._path)
+                self._seal.file_failure = ""
+            except (errors.AccessDenied, errors.InvalidArgument, errors.NotFound) as refusal:
+                self._seal.file_failure = str(refusal)
+            self._checked = inputs
 
     async def ready(self) -> str:
         """Waits until the node is unsealed or the first attempt has failed. Returns a warning, or ""."""
@@ -70,9 +87,9 @@ class AutoUnseal:
         return "" if self._has_majority else f"{_NO_MAJORITY}: the secrets are open, but reads need one"
 
     def problem(self) -> ClusterProblem | None:
-        if not self._failure or self._core.seal.is_open:
+        if not self._seal.file_failure or self._seal.is_open:
             return None
-        if self._failure == _NO_MAJORITY:
+        if self._seal.file_failure == _NO_MAJORITY:
             advice = "start the other nodes; the file is tried again then"
         elif self._has_secrets():
             advice = (
@@ -85,7 +102,7 @@ class AutoUnseal:
                 "there were secrets before, restore a backup instead"
             )
         return ClusterProblem(
-            f"the secrets are sealed: unseal={self._path} has failed: {self._failure}", advice
+            f"the secrets are sealed: unseal={self._path} has failed: {self._seal.file_failure}", advice
         )
 
     def figures(self) -> Mapping[str, int]:
@@ -106,28 +123,31 @@ class AutoUnseal:
         try:
             await open_by_file(self._core, self._path)
         except errors.AspenError as error:
-            if self._core.seal.is_open:
+            if self._seal.is_open:
                 log.warning("the secrets are made, but not all of %s is in them: %s", self._path, error)
-            elif self._failure != str(error):
+            elif self._seal.file_failure != str(error):
                 log.warning("the secrets stay sealed: %s; next step: `aspen secrets unseal`", error)
-            self._failure = str(error)
+            self._seal.file_failure = str(error)
             return not isinstance(error, errors.ClusterError | errors.NoSpace | errors.Sealed)
         log.info("the secrets are open")
         return True
 
     def _has_secrets(self) -> bool:
         with suppress(errors.Corrupt, errors.Diverged):
-            return self._core.seal.config is not None
+            return self._seal.config is not None
         return False
 
     def _inputs(self) -> object:
         """Returns the seal configuration and the file's identity. A failed attempt is repeated when these
         change.
         """
-        config = file = None
+        config = None
         with suppress(errors.Corrupt, errors.Diverged):
-            config = self._core.seal.config
+            config = self._seal.config
+        return config, self._file_identity()
+
+    def _file_identity(self) -> object:
         with suppress(OSError):
             found = os.stat(self._path)
-            file = found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns
-        return config, file
+            return found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns
+        return None

@@ -32,6 +32,10 @@ class FileKeyHolder(KeyHolder):
         else:
             self.offer_share(_key(_values(path, text)), 1, root, keyring)
 
+    def check_file(self, path: str, root: bytes, wrapped: Sequence[bytes], keyring: bytes) -> None:
+        """Tries `open_by_file` on a sealed holder, and keeps no key."""
+        FileKeyHolder(self._entropy).open_by_file(path, root, wrapped, keyring)
+
     def found_by_file(self, path: str) -> tuple[GeneratedKeys, Mapping[str, Any]]:
         """Generates new keys for the `unseal_key` of a SOPS file. Returns them and the other parts of the
         file.

@@ -51,6 +51,7 @@ METHODS: Final = frozenset(
         "prove",
         "give_up",
         "open_by_file",
+        "check_file",
         "found_by_file",
         "hand_over",
         "take_over",

@@ -1,7 +1,7 @@
 """Keeps this node's seal in step with the cluster, also while no request arrives.
 
 A removed member seals itself. So does a member that has missed a replacement of the root key, which then
-tries its `unseal=FILE` again.
+tries its `unseal=FILE` again. The other members check that file, since a replacement may have ended its key.
 """
 
 import logging
@@ -33,9 +33,12 @@ async def seal_when_removed(core: AccessCore, is_removed: Callable[[], bool]) ->
 
 
 async def follow_root_key(core: AccessCore, unseal_file: str | None) -> None:
+    unseal = None if unseal_file is None else AutoUnseal(core, core.store, unseal_file)
     while True:
         await trio.sleep(LOOK_S)
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):
             await core.seal.follow_root()
-        if core.seal.is_outdated and unseal_file is not None:
-            await AutoUnseal(core, core.store, unseal_file).run()
+            if unseal is not None and core.seal.is_open and core.seal.was_replaced:
+                await unseal.check()
+        if core.seal.is_outdated and unseal is not None:
+            await unseal.run()

@@ -1,5 +1,6 @@
 """Replacing the root key: what a thief is left with, who goes on working, and a failure at each step."""
 
+import errno
 import json
 import socket
 from contextlib import nullcontext, suppress
@@ -7,6 +8,7 @@ from dataclasses import asdict
 from functools import partial
 from itertools import chain, repeat
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -22,8 +24,10 @@ from aspenfs.access.core.seal.share_sets import SPARE
 from aspenfs.access.core.seal.state import KEYRING
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END, derivation_of, split_row_key
 from aspenfs.access.core.system import exposed
+from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
 from aspenfs.access.service.keyholder.process import ProcessKeyHolder
 from aspenfs.access.service.keyholder.seal_watch import follow_root_key, seal_when_removed
+from aspenfs.access.service.monitor import SecretsMonitor
 from aspenfs.features.secrets.cli.access import keygen, read_recipient
 from aspenfs.features.secrets.cli.root_key import replace_root
 from aspenfs.host.system import SystemEntropy
@@ -320,6 +324,30 @@ def test_a_member_that_was_cut_off_seals_itself_and_its_opener_unseals_it(tmp_pa
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
+def test_each_member_reports_an_unseal_file_that_the_replacement_has_ended(tmp_path):
+    async def main():
+        members, (file, recipient) = await Members().start(), key_file(tmp_path / "key")
+        serving, cut_off = members["b"].core, members.pop("c").core
+        monitor, startup = SecretsMonitor(serving.seal), AutoUnseal(cut_off, cut_off.store, file)
+        await serving.seal.add_opener("boot", recipient)
+        async with trio.open_nursery() as nursery:
+            for core in (serving, cut_off):
+                nursery.start_soon(follow_root_key, core, file)
+            await members.replace()
+            await trio.sleep(5)
+            assert ["next start" in one.cause for one in monitor.warnings()] == [True]
+            assert startup.figures() == {"unseal_failed": 1}
+            assert "new shares" in SecretsMonitor(cut_off.seal).warnings()[0].advice
+            assert await reads(members["b"], "before")
+            await serving.seal.add_opener("boot", recipient)
+            await trio.sleep(5)
+            assert (monitor.warnings(), startup.problem(), cut_off.seal.is_open) == ([], None, True)
+            nursery.cancel_scope.cancel()
+
+    with patch("trio.to_thread.run_sync", side_effect=lambda work, **_: work()):  # virtual time cannot wait
+        trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
 @in_trio
 async def test_a_removed_member_seals_itself_and_refuses_shares():
     members = await Members().start()
@@ -385,6 +413,9 @@ def test_the_command_overwrites_no_file_and_refuses_what_it_cannot_do(tmp_path):
     assert "nothing was changed" in command(node, [], file).stderr
     for arguments, message in (
         ([other], "name a new file"),
+        (["/dev/null"], "regular file"),
+        (["/dev/stdout"], "regular file"),
+        ([file, "--opener", f"boot={other}"], "--shares 1"),
         ([tmp_path / "absent/shares"], "No such file"),
         ([file, "--threshold", 2], "a threshold of 3"),
         ([file, "--opener", "boot"], "NAME=FILE"),
@@ -399,3 +430,13 @@ def test_the_command_overwrites_no_file_and_refuses_what_it_cannot_do(tmp_path):
     other.write_text(file.read_text(), "utf-8-sig", newline="\r\n")
     assert "  secret  before\n" in command(node, members.shares, other).stdout
     assert "nothing is changed" in command(node, [], file).stderr
+    late = command(node, [], file, "--opener", f"late={key_file(tmp_path / 'key')[0]}")
+    assert (late.exit_code, "opener add" in late.stderr) == (1, True)
+
+
+def test_a_full_disk_leaves_no_file_that_blocks_the_same_command(tmp_path):
+    members, file = trio.run(Members().start), tmp_path / "shares"
+    with patch("os.fsync", side_effect=OSError(errno.ENOSPC, "No space")):
+        assert f"{file}: No space" in command(members["a"], members.shares, file).stderr
+    assert not file.exists()
+    assert command(members["a"], members.shares, file).exit_code == 0
