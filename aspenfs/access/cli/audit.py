@@ -246,7 +246,7 @@ def _row(record: Mapping[str, Any]) -> Sequence[str]:
     who = next(filter(None, names), "anonymous" if record["uid"] is None else f"uid {record['uid']}")
     cells = (
         record["time"][:19] + "Z",
-        record["member"],
+        record["member"] or "-",  # a node that has always been alone has no name in the log
         who + (f" from {record['remote']}" if record["remote"] else ""),
         record.get("act", record["operation"]),
         record["path"],
