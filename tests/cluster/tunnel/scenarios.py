@@ -98,10 +98,12 @@ async def failures(where, listener, key_file) -> None:
     for taken, number in ((where, errno.EADDRINUSE), (where._replace(host="192.0.2.1"), errno.EADDRNOTAVAIL)):
         with pytest.raises(OSError, match=os.strerror(number)):
             await addresses.listen(taken, key_file)
-    await listener.aclose()
-    (listener,) = await addresses.listen(where._replace(host=""), key_file)
-    await pair(where, listener)
-    await pair(where._replace(host="::1"), listener)
+    for host in (where.host, "::1"):  # each with a key of its own: Iroh also dials a key's earlier addresses
+        await listener.aclose()
+        own_file = key_file.with_name(host)
+        own = addresses.with_key(where._replace(key="", host=host), own_file)
+        (listener,) = await addresses.listen(own._replace(host=""), own_file)
+        await pair(own, listener)
 
 
 async def killed(where, listener, key_file) -> None:
