@@ -339,7 +339,9 @@ def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
     """The rest of `surface-0.3.0.txt` needs no mount (`tests/test_surface.py`)."""
     with closing(FrozenNode(THIRD)) as node:
         node.open_state()
-        metrics = re.findall(r"# TYPE (.*)", (node.mountpoint / "cluster/metrics").read_text())
+        file = node.mountpoint / "cluster/metrics"
+        assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount
+        metrics = re.findall(r"# TYPE (.*)", file.read_text())
         missing = set(releases.surface("metric")) - set(metrics)
         assert [one for one in missing if not re.search("object store|_clock_", one)] == []  # it has no peers
         # Names with numbers are those of another cluster's commits, patches and messages.
