@@ -137,6 +137,7 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
     by the events that the body has listed.
     """
     world.explain(*ABSENT, r"\blost\b", r"in the memory of", r"the member reports")
+    world.explain(r"may not be stored: secrets/")  # its writer gets EIO, which is judged below
     takeovers.prepare(world, node)
     events: list[Event] = []
     with contextlib.ExitStack() as stack:
