@@ -3,6 +3,7 @@
 import os
 import threading
 import time
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -224,15 +225,14 @@ def test_many_large_bodies_at_once_leave_room_for_usual_ones() -> None:
     head = b"POST /v1/a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size
     large, usual = {"a": "x" * 1_900_000}, {"a": "x" * 60_000}
     deadline = time.monotonic() + 20
-    with vault(Echo()) as server:
-        senders = [server.connect() for _ in range(20)]
-        for connection in senders:
-            connection.sendall(head + b" " * (size - 1))  # all but the last byte
+    with vault(Echo()) as server, ExitStack() as senders:
+        # A sender that is still being read can lose its room to the probe, so each probe gets a new one.
         while server.ask("POST", "/v1/a", large)[0] != 429:
             assert time.monotonic() < deadline
+            senders.enter_context(server.connect()).sendall(head + b" " * (size - 1))  # all but the last byte
+            assert server.ask("POST", "/v1/a", usual)[0] == 200
         assert server.ask("POST", "/v1/a", usual)[0] == 200
-        for connection in senders:
-            connection.close()
+        senders.close()
         while server.ask("POST", "/v1/a", large)[0] != 200:
             assert time.monotonic() < deadline
 

@@ -30,7 +30,8 @@ def test_what_people_wrote_around_the_values_survives() -> None:
     encrypted = sealed(PLAIN).decode()
     assert opened(encrypted.encode()).plain.decode() == PLAIN
     assert "hosts_unencrypted: [a, b]\npin: ENC[" in encrypted
-    assert not re.search("hunter2|app|4711|BEGIN-----|secret|database", encrypted)
+    # Random base64 holds a short word now and then, but never with a space or a dash.
+    assert not re.search("hunter2|: app|: 4711|BEGIN-----| secret|database", encrypted)
 
 
 def test_a_change_touches_only_the_lines_that_changed() -> None:

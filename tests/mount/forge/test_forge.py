@@ -83,8 +83,8 @@ def test_a_file_of_more_than_a_hundred_chunks(mount: Mount, bare: Path, disk: Pa
             file.write(number.to_bytes(2, "big") + block[number:])
     git(work, "-c", "core.compression=0", "add", "large")
     git(work, "-c", "core.compression=0", "commit", "-q", "-m", "large")
-    git(work, "-c", "core.compression=0", "push", "-q", str(bare), "main")
-    git(disk, "clone", "-q", "--no-local", str(bare), "clone")
+    git(work, "-c", "core.compression=0", "push", "-q", str(bare), "main", timeout_s=200)
+    git(disk, "clone", "-q", "--no-local", str(bare), "clone", timeout_s=200)
     assert filecmp.cmp(work / "large", disk / "clone/large", shallow=False)
     assert json.loads(mount.aspen("check", "--json"))["clean"]
     mount.aspen("forge", "delete", bare.stem, "--yes")

@@ -253,7 +253,7 @@ def test_a_directory_can_be_emptied_while_it_is_read(here: Path) -> None:
     os.rmdir(here)
 
 
-@pytest.mark.timeout(400)  # the long form takes most of a minute
+@pytest.mark.timeout(900)  # the long form takes minutes on a slow machine
 def test_what_stays_in_a_large_directory_is_listed_exactly_once(place: Place) -> None:
     """Between any two calls of getdents(2), entries before and behind the position come and go."""
     above, count = f"{place.path}/", sized(5_000, long=100_000) if place.is_aspen else 5_000

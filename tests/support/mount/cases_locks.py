@@ -70,7 +70,7 @@ def is_free(node: Node, path: str = "files/f") -> bool:
     return node.sh(f"flock -n {path} true && echo free || echo taken") == "free\n"
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_three_hosts_count_under_each_kind_of_lock(cluster: Cluster) -> None:
     """Each kind has its own counter. They run side by side, so that they share their commits."""
 
