@@ -39,9 +39,9 @@ def run(
     )
 
 
-def git(directory: Path, *arguments: str, uid: int = 0, stdin: bytes = b"") -> str:
+def git(directory: Path, *arguments: str, uid: int = 0, stdin: bytes = b"", timeout_s: float = 60) -> str:
     """What git printed. It must succeed."""
-    done = run(directory, "git", *arguments, uid=uid, stdin=stdin)
+    done = run(directory, "git", *arguments, uid=uid, stdin=stdin, timeout_s=timeout_s)
     assert done.returncode == 0, (arguments, done.stdout.decode(errors="replace"))
     return done.stdout.decode(errors="replace").strip()
 
