@@ -63,6 +63,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The secrets are sealed on {{ $labels.instance }}"
+      - alert: AspenCertificatesUnrenewed
+        expr: aspen_secrets_certificates_unrenewed > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} certificates expire unrenewed: see `aspen status` on {{ $labels.instance }}"
       - alert: AspenUploadsStalled
         expr: aspen_objects_upload_stalled_seconds > 600
         labels: {severity: critical}

@@ -20,7 +20,7 @@ from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, No
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject, decide
 from aspenfs.access.core.engine_types import EngineType
 from aspenfs.access.core.executor import Executor, run_inline
-from aspenfs.access.core.identity.people import Accounts, People, no_accounts
+from aspenfs.access.core.identity.people import Account, Accounts, People, no_accounts
 from aspenfs.access.core.local_subjects import LocalSubjects
 from aspenfs.access.core.logins.method import Fetch, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
@@ -294,6 +294,10 @@ class AccessCore:
             entry.identified(known)
         check_enabled(known.person)
         return known
+
+    def account(self, uid: int) -> Account | None:
+        """Returns this host's account of a uid, if it has one."""
+        return self._accounts(str(uid))
 
     def stranger(self, remote: str) -> Subject:
         """Returns the subject of a network client without credentials."""

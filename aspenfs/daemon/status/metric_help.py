@@ -94,6 +94,8 @@ HELP: Final = {
     "secrets_sealed": "1 if the cluster has secrets and this node cannot read them.",
     "secrets_unseal_failed": "1 if the mount option unseal= has failed and the node is still sealed.",
     "secrets_resealing": "1 while rows are sealed anew after a rotation of the key.",
+    "secrets_certificates_unrenewed": "Certificates in the mount that will expire unrenewed, or have.",
+    "secrets_certificate_unrenewed_expiry_timestamp_seconds": "When an unrenewed certificate expires.",
     "forge_repositories": "Repositories in forge/.",
     "forge_open_issues": "Open issues of all repositories.",
     "forge_open_patches": "Open patches of all repositories.",

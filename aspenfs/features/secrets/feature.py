@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
 
 from aspenfs.features.record import Feature
 
@@ -10,7 +11,11 @@ if TYPE_CHECKING:
     from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.resources import Resources
+    from aspenfs.features.secrets.service.renewer import CertificateRenewer
     from aspenfs.features.secrets.tree.tree import SecretsTree
+
+
+_RENEWERS: Final[WeakKeyDictionary[SecretsTree, CertificateRenewer]] = WeakKeyDictionary()
 
 
 def _make(resources: Resources) -> SecretsTree:
@@ -53,12 +58,27 @@ def _rights(resources: Resources, tree: object) -> ResourceRights:
     return SecretRights(resources.part(AccessCore))
 
 
+def _renewer(resources: Resources, tree: SecretsTree) -> CertificateRenewer:
+    """Returns the node's one renewer, which is both its monitor and its background task."""
+    from aspenfs.features.secrets.service.renewer import CertificateRenewer
+
+    if tree not in _RENEWERS:
+        _RENEWERS[tree] = CertificateRenewer(tree.core, resources.node_names)
+    return _RENEWERS[tree]
+
+
+async def _run(resources: Resources, tree: SecretsTree) -> None:
+    await _renewer(resources, tree).run()
+
+
 FEATURE: Final = Feature(
     name="secrets",
     requires=("access",),
     make=_make,
     events=_events,
     rights=_rights,
+    monitor=_renewer,
+    run=_run,
     commands={
         "secrets": (
             "aspenfs.features.secrets.cli.secrets",

@@ -102,6 +102,7 @@ class Seal:
         self._is_removed = False
         self.is_outdated = False  # it has sealed itself, since its root key was replaced
         self.file_failure = ""  # why the file of `unseal=` does not open the secrets
+        self.on_unsealed: list[Callable[[], object]] = []  # called after each unseal
         self._offered_root = b""  # of the set to which the last share belonged
 
     @property
@@ -260,6 +261,8 @@ class Seal:
         self._keyring_at, self.is_outdated = 0, False
         await self.refresh()
         self._inherited[_STATE] = _OPEN
+        for callback in self.on_unsealed:
+            callback()
 
     def note_removal(self) -> None:
         """Refuses every later unseal: a removed member learns of no revocation."""

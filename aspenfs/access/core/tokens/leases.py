@@ -284,7 +284,9 @@ class SecretLeases:
             await self._environment.end_lease(held.revoke, held.data)
         except errors.NotFound:
             pass  # its mount or the leased secret is gone
-        except errors.AspenError:
+        except errors.AspenError as error:
+            if isinstance(error.__cause__, errors.NotFound):  # PKI answers that with 400, as Vault does
+                patient, forced = False, True
             if patient:
                 return
             if not forced:

@@ -13,7 +13,7 @@ from aspenfs.state_machine.levels import SSH_ENGINE
 
 _OF_AUTHORITY: Final = (
     ExposedRows("ca", "keys of certificate authorities", "make new authorities, and stop trusting these"),
-    ExposedRows("files/", "keys and certificates in the mount, as UID/ROLE/NAME", "issue them again"),
+    ExposedRows("files/", "keys and certificates in the mount, as UID/ROLE/NAME", "rmdir and mkdir them"),
 )
 ENGINES: Final = {
     "kv": EngineType(

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsEngine, SecretsOperation
-from aspenfs.access.core.router import Authorizer
+from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.tree.writers import OpenWriters
 from aspenfs.seams import Clock
@@ -34,6 +34,7 @@ class ViewContext(NamedTuple):
     empty_directories: dict[str, None]
     is_client: bool = False
     writers: OpenWriters = OpenWriters()
+    core: AccessCore | None = None
 
 
 # Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to
@@ -118,6 +119,9 @@ class EngineView(ABC):
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         raise errors.NotSupported("what lies here has no other name")
+
+    async def touch(self, who: Authorizer, path: str) -> None:  # noqa: B027 – most ignore it
+        """Is called when a process sets the mtime of the directory `path`."""
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         """Implements truncate(2), and a client's ftruncate(2), which arrives without a handle."""

@@ -1,15 +1,15 @@
 """A PKI mount as files.
 
     <mount>/ca.pem chain.pem crl.pem crl.der    readable by everybody
-    <mount>/roles/<role>/www.example.com/       mkdir(1) issues a certificate, rmdir(1) revokes it:
+    <mount>/roles/<role>/www.example.com/       mkdir(1) issues, touch(1) renews, rmdir(1) revokes:
         cert.pem key.pem chain.pem full.pem expires
     <mount>/roles/<role>/csr/NAME.csr           a CSR written to this file is signed into NAME.pem
 
 A certificate issued this way is visible only to the uid that requested it, on every host, until that user
 removes it. The private key is stored, encrypted, since programs reread it when they start.
+`core/pki/owned.py` has the rows, and `service/renewer.py` renews them.
 """
 
-import json
 import os
 import stat
 from collections.abc import Mapping, Sequence
@@ -20,6 +20,11 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.router import Authorizer
+from aspenfs.features.secrets.core.pki import owned
+from aspenfs.features.secrets.core.pki.engine import PkiEngine
+from aspenfs.features.secrets.core.pki.mount import retry_on_conflict
+from aspenfs.features.secrets.core.pki.owned import SIGNED, OwnedCertificate, OwnedName
+from aspenfs.features.secrets.core.pki.renewal import Renewal, owned_by
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     NamePager,
@@ -32,7 +37,7 @@ from aspenfs.features.secrets.tree.request_files import SubmissionFile
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
-ISSUED: Final = "files/"  # rows: files/<uid>/<role>/<name>
+ISSUED: Final = owned.ROWS
 PUBLIC: Final = {"ca.pem": "ca/pem", "chain.pem": "ca_chain", "crl.der": "crl", "crl.pem": "crl/pem"}
 REQUESTS: Final = "csr"
 _FILES: Final = ("cert.pem", "chain.pem", "expires", "full.pem", "key.pem")
@@ -43,6 +48,8 @@ class PkiView(EngineView):
 
     def __init__(self, place: ViewContext) -> None:
         self._mount, self._engine, self._storage, self._clock, *_ = place
+        assert isinstance(place.engine, PkiEngine)
+        self._pki, self._core = place.engine.mount, place.core
 
     async def _ask(
         self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
@@ -65,21 +72,21 @@ class PkiView(EngineView):
                 return ViewStat(stat.S_IFREG | 0o444, len(_public(name, shown)))
             case ["roles"]:
                 return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
-            case ["roles", role] if self._may_use(who, role) and self._storage.stat(f"role/{role}"):
+            case ["roles", role] if self._may_use(who, role) and self._is_shown(who, role):
                 return directory(listed=True)
             case ["roles", role, "csr"] if self._may_use(who, role):
                 return directory(listed=True)
             case ["roles", role, "csr", file] if file.endswith(".csr") and self._may_use(who, role):
                 return ViewStat(stat.S_IFREG | 0o200)  # it takes a request, and keeps none
             case ["roles", role, "csr", file] if file.endswith(".pem"):
-                issued = await self._issued(who, role, file.removesuffix(".pem"), "signed/")
-                return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, "full.pem")), issued["time_ns"])
+                issued = await self._issued(who, role, file.removesuffix(".pem"), SIGNED)
+                return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, "full.pem")), issued.time_ns)
             case ["roles", role, name]:
                 await self._issued(who, role, name)
                 return directory(listed=True)
             case ["roles", role, name, file] if file in _FILES:
                 issued = await self._issued(who, role, name)
-                return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, file)), issued["time_ns"])
+                return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, file)), issued.time_ns)
         raise errors.NotFound(path)
 
     def _may_use(self, who: Authorizer, role: str) -> bool:
@@ -87,12 +94,12 @@ class PkiView(EngineView):
             who.may(SecretsOperation.UPDATE, f"{self._mount}/{kind}/{role}") for kind in ("issue", "sign")
         )
 
-    async def _issued(self, who: Authorizer, role: str, name: str, kind: str = "") -> dict[str, Any]:
-        entry = await self._storage.get(self._row(who, role, kind + name))
-        if entry is None:
-            raise errors.NotFound(name)
-        issued: dict[str, Any] = json.loads(entry.value)
-        return issued
+    def _is_shown(self, who: Authorizer, role: str) -> bool:
+        """Whether a role exists, or the user still has certificates of a deleted one."""
+        return bool(self._storage.stat(f"role/{role}") or self._storage.names(self._row(who, role), limit=1))
+
+    async def _issued(self, who: Authorizer, role: str, name: str, kind: str = "") -> OwnedCertificate:
+        return (await owned.load(self._pki, self._row(who, role, kind + name)))[0]
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         match path.split("/"):
@@ -108,7 +115,7 @@ class PkiView(EngineView):
             case ["roles", role]:
                 return partial(self._listed, self._row(who, role), [REQUESTS], "")
             case ["roles", role, "csr"]:
-                return partial(self._listed, self._row(who, role, "signed/"), [], ".pem")
+                return partial(self._listed, self._row(who, role, SIGNED), [], ".pem")
         return fixed_names(_FILES)
 
     def _listed(
@@ -127,38 +134,51 @@ class PkiView(EngineView):
                 if self._storage.stat(row) is not None or name == REQUESTS:
                     raise errors.AlreadyExists(path)
                 made = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", {"common_name": name})
-                await self._keep(row, made)
+                try:
+                    await self._storage.commit({row: self._packed(who, made)}, {row: 0})
+                except errors.Conflict:  # a program may have read the key of the other mkdir(1) already
+                    raise errors.AlreadyExists(path) from None
             case _:
                 raise errors.AccessDenied(path)
 
-    async def _keep(self, row: str, response: SecretsResponse) -> None:
+    def _packed(self, who: Authorizer, response: SecretsResponse, csr: str = "") -> bytes:
         data = response.data or {}
-        kept = {
-            "certificate": data["certificate"],
-            "chain": data.get("ca_chain") or [data.get("issuing_ca", "")],
-            "key": data.get("private_key", ""),
-            "expiration": data["expiration"],
-            "time_ns": self._clock.time_ns(),
-        }
-        await self._storage.commit({row: json.dumps(kept).encode()})
+        issued = OwnedCertificate(
+            certificate=data["certificate"],
+            chain=data["ca_chain"],
+            key=data.get("private_key", ""),
+            expiration=data["expiration"],
+            time_ns=self._clock.time_ns(),
+            csr=csr,
+        )
+        return (owned_by(self._core, who.identity, issued) if self._core else issued).packed()
+
+    async def touch(self, who: Authorizer, path: str) -> None:
+        match path.split("/"):
+            case ["roles", role, name] if name != REQUESTS:
+                await retry_on_conflict(
+                    partial(self._renew, who, OwnedName.of_row(self._row(who, role, name)))
+                )
+
+    async def _renew(self, who: Authorizer, name: OwnedName) -> None:
+        assert self._core is not None
+        await (await Renewal.of(self._core, self._mount, self._pki, name)).run_for(who)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         match path.split("/"):
             case ["roles", role, name]:
-                issued = await self._issued(who, role, name)
-                await self._ask(
-                    who, SecretsOperation.UPDATE, "revoke", {"certificate": issued["certificate"]}
-                )
-                await self._storage.commit({self._row(who, role, name): None})
+                revoke = f"{self._mount}/revoke"
+                if not who.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
+                    who.require(SecretsOperation.UPDATE, revoke)
+                with who.record(SecretsOperation.UPDATE, revoke):
+                    await owned.give_up(self._pki, self._row(who, role, name))
             case _:
                 raise errors.AccessDenied(path)
 
     async def remove(self, who: Authorizer, path: str) -> None:
         match path.split("/"):
             case ["roles", role, "csr", file] if file.endswith(".pem"):
-                await self._storage.commit(
-                    {self._row(who, role, "signed/" + file.removesuffix(".pem")): None}
-                )
+                await self._storage.commit({self._row(who, role, SIGNED + file.removesuffix(".pem")): None})
             case _:
                 raise errors.AccessDenied(f"{path}: rmdir(1) its directory revokes the certificate")
 
@@ -177,7 +197,7 @@ class PkiView(EngineView):
                 )
             case ["roles", role, "csr", file]:
                 return FrozenFile(
-                    _file(await self._issued(who, role, file.removesuffix(".pem"), "signed/"), "full.pem")
+                    _file(await self._issued(who, role, file.removesuffix(".pem"), SIGNED), "full.pem")
                 )
             case ["roles", role, name, file]:
                 with who.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
@@ -193,7 +213,9 @@ class PkiView(EngineView):
     async def sign(self, who: Authorizer, role: str, name: str, request: bytes) -> None:
         data = {"csr": request.decode(errors="replace")}
         signed = await self._ask(who, SecretsOperation.UPDATE, f"sign/{role}", data)
-        await self._keep(self._row(who, role, f"signed/{name}"), signed)
+        await self._storage.commit(
+            {self._row(who, role, SIGNED + name): self._packed(who, signed, data["csr"])}
+        )
 
 
 def _public(name: str, response: SecretsResponse) -> bytes:
@@ -201,14 +223,14 @@ def _public(name: str, response: SecretsResponse) -> bytes:
     return body + b"\n" if name.endswith(".pem") and body and not body.endswith(b"\n") else body
 
 
-def _file(issued: Mapping[str, Any], name: str) -> bytes:
-    chain = "".join(f"{part.strip()}\n" for part in issued["chain"] if part.strip())
-    certificate = issued["certificate"].strip() + "\n"
+def _file(issued: OwnedCertificate, name: str) -> bytes:
+    chain = "".join(f"{part.strip()}\n" for part in issued.chain if part.strip())
+    certificate = issued.certificate.strip() + "\n"
     texts = {
         "cert.pem": certificate,
         "chain.pem": chain,
-        "expires": fields.show_time(issued["expiration"] * 1_000_000_000) + "\n",
+        "expires": fields.show_time(issued.expiration * 1_000_000_000) + "\n",
         "full.pem": certificate + chain,
-        "key.pem": issued["key"].strip() + "\n",
+        "key.pem": issued.key.strip() + "\n",
     }
-    return str(texts[name]).encode()
+    return texts[name].encode()

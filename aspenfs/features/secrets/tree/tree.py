@@ -166,6 +166,7 @@ class SecretsTree(Tree):
                     self._table(f"secrets directories {mount.storage}"),
                     self._client is not None,
                     self._writers,
+                    self.core,
                 )
             )
             self._areas[key] = area
@@ -331,6 +332,10 @@ class SecretsTree(Tree):
             area, who, below = await self._at(asked, caller.pid)
             await area.truncate(who, below, wanted.size)
             return await self.getattr(ino)
+        if wanted.mtime_ns is not None and stat.S_ISDIR(attr.mode) and place.path:
+            with suppress(errors.NotFound):  # it is above the mounts
+                area, who, below = await self._at(place._replace(uid=caller.uid, gid=caller.gid), caller.pid)
+                await area.touch(who, below)
         return attr  # its times are those of its newest version
 
     # --- names ---

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.request import SecretLease, SecretsRequest, SecretsResponse
+from aspenfs.access.core.request import CallerIdentity, SecretLease, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import unused
 from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki import (
@@ -30,8 +30,15 @@ from aspenfs.features.secrets.core.pki import (
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
 from aspenfs.features.secrets.core.pki.certificates import CertificateSigner
 from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey
-from aspenfs.features.secrets.core.pki.lifetime import IssuerLifetime, LifetimeLimits, Validity, validity
-from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_text
+from aspenfs.features.secrets.core.pki.lifetime import (
+    IssuerLifetime,
+    LifetimeLimits,
+    Validity,
+    moment_s,
+    rfc3339,
+    validity,
+)
+from aspenfs.features.secrets.core.pki.mount import PkiMount, Rows, certificate_rows, serial_text
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
@@ -171,6 +178,53 @@ def _with_role_settings(wanted: PkiRole, role: PkiRole) -> PkiRole:
         generate_lease=role.generate_lease,
         issuer_ref=role.issuer_ref,
     )
+
+
+# --- renewing ---
+
+
+class Reissue(NamedTuple):
+    """The successor of a certificate, checked against its role and its issuer but not signed yet."""
+
+    place: IssuanceContext
+    issuer: x509.Certificate
+    subject: x509.Name
+    public_key: CertificatePublicKeyTypes
+    lasting: Validity
+    extensions: list[x509.Extension[Any]]
+
+    async def sign(self, mount: PkiMount) -> tuple[SecretsResponse, Rows]:
+        """Returns a response like that of `sign/ROLE`, and the rows that the caller has to commit."""
+        unstored = self.place._replace(role=replace(self.place.role, no_store=True))
+        signed = await _sign_and_store(
+            mount, unstored, self.subject, self.public_key, self.lasting, self.extensions
+        )
+        rows = {} if self.place.role.no_store else certificate_rows(signed)
+        return _answer(mount, {}, self.place, signed, ()), rows
+
+
+async def reissue(
+    mount: PkiMount, owner: CallerIdentity, role_name: str, data: Mapping[str, Any], former: x509.Certificate
+) -> Reissue:
+    """Repeats the request `data` of `issue` or `sign` for the key of `former`, under the role as it is now.
+
+    Raises InvalidArgument if role or issuer refuse it, or if no successor can outlast `former`.
+    """
+    place = await _resolve_context(mount, [role_name])
+    role, issuer = place.role, place.authority.certificate(place.issuer)
+    role_checks.check_key(role, keys.kind_of(former.public_key()))
+    names = _names_for(role, data, pem.request(data["csr"])) if "csr" in data else sans.from_request(data)
+    role_checks.check(role, names, owner)
+    if expiry_s(issuer) <= max(expiry_s(former), mount.now_s()):
+        raise errors.InvalidArgument(f"its issuer expires at {rfc3339(expiry_s(issuer))}")
+    if role.not_after and moment_s(role.not_after, "not_after") <= expiry_s(former):
+        raise errors.InvalidArgument(f"its role has not_after={role.not_after}")
+    subject = _subject(role, names)
+    alternatives = certificates.alternative_names(names, subject)
+    for extension in alternatives:
+        constraints.check(extension.value, place.authority.constraints(place.issuer))
+    extensions = [*certificates.leaf_extensions(role), *alternatives]
+    return Reissue(place, issuer, subject, former.public_key(), _validity(mount, data, place), extensions)
 
 
 # --- parsing requests ---

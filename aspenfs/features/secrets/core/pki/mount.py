@@ -8,6 +8,7 @@ Rows that the parts of the engine keep:
     expiry/TIME.SERIAL          finds what has expired without reading the rest (`tidy.py`)
     revoked/SERIAL, crl/...     `revocation.py`
     tidy                        `tidy.py`
+    files/...                   `owned.py`
 
 Parsed rows are cached by revision. Each request checks the revision, since another node may have changed the
 row.

@@ -159,6 +159,11 @@ async def revoke_with_key(mount: PkiMount, request: SecretsRequest) -> SecretsRe
     return await _revoke(mount, certificate, rows)
 
 
+async def revoke_issued(mount: PkiMount, certificate: x509.Certificate) -> None:
+    """Revokes a certificate that this mount is known to have issued, unless it has expired."""
+    await _revoke(mount, certificate, certificate_rows(certificate))
+
+
 async def _revoke(mount: PkiMount, certificate: x509.Certificate, rows: Rows) -> SecretsResponse:
     authority = await mount.authority()
     der = certificate.public_bytes(Encoding.DER)
@@ -186,8 +191,10 @@ async def _certificate(mount: PkiMount, data: Mapping[str, Any]) -> tuple[x509.C
         return await _given(mount, fields.text(data, "certificate"))
     serial = read_serial(fields.text(data, "serial_number"))
     entry = await mount.storage.get(f"cert/{serial}")
-    if entry is None:
-        raise errors.InvalidArgument(f"certificate with serial {serial_text(serial)} not found.")
+    if entry is None:  # the cause lets the lease of a removed certificate end
+        raise errors.InvalidArgument(
+            f"certificate with serial {serial_text(serial)} not found."
+        ) from errors.NotFound()
     return x509.load_der_x509_certificate(entry.value), {}
 
 

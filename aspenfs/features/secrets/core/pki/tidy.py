@@ -14,13 +14,14 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import msgpack
+from cryptography import x509
 
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsRequest, SecretsResponse
 from aspenfs.features.secrets.core.pki import crl, lifetime
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
-from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
+from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict, serial_path
 from aspenfs.features.secrets.core.pki.revocation import CrlHead, RevocationRecord
 from aspenfs.features.secrets.core.pki.state import PkiState, from_known_fields
 
@@ -179,6 +180,15 @@ async def _load(mount: PkiMount) -> TidyStatus | None:
         return None
     found = msgpack.unpackb(entry.value)
     return from_known_fields(TidyStatus, {**found, "config": from_known_fields(TidyConfig, found["config"])})
+
+
+async def may_have_removed(mount: PkiMount, certificate: x509.Certificate) -> bool:
+    """Whether a run may have removed a certificate, so that nothing shows any more if it was revoked."""
+    end_s = expiry_s(certificate)
+    if mount.now_s() <= end_s or mount.storage.stat(f"cert/{serial_path(certificate.serial_number)}"):
+        return False
+    status = await _load(mount)
+    return status is not None and end_s < (status.finished_s or mount.now_s())
 
 
 async def run_if_due(mount: PkiMount) -> None:

@@ -1,0 +1,146 @@
+"""Renews the certificates of `owned.py` on behalf of their owners. `service/renewer.py` decides when.
+
+A renewal keeps the private key, since only then do key and certificate match whenever a program opens them.
+So a revocation, which may mean that the key is stolen, ends the renewals for good. A node renews only what
+the owner could issue on that node now, since user rules and accounts differ between hosts.
+"""
+
+import json
+from dataclasses import replace
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from aspenfs import errors
+from aspenfs.access.core.decision import Subject, decide
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.secrets.core.pki import issue, tidy
+from aspenfs.features.secrets.core.pki.authority import expiry_s
+from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_path
+from aspenfs.features.secrets.core.pki.owned import OwnedCertificate, OwnedName, load
+
+FORMER_MAX: Final = 16  # valid certificates of one key, beyond which `touch` is refused: the row lists them
+_NO_GID: Final = -1  # matches no user rule
+
+
+def owned_by(core: AccessCore, owner: CallerIdentity, owned: OwnedCertificate) -> OwnedCertificate:
+    """Returns `owned` with the account and the group of the process that has requested it."""
+    account = core.account(owner.uid or 0)
+    user, groups = (account.name, account.groups) if account else ("", ())
+    return replace(owned, host=core.host(), user=user, gid=owner.gid, is_member=str(owner.gid) in groups)
+
+
+class Renewal:
+    """One attempt to renew a certificate of the PKI mount at `path`, as its row was at `revision`."""
+
+    def __init__(
+        self,
+        core: AccessCore,
+        path: str,
+        mount: PkiMount,
+        name: OwnedName,
+        owned: OwnedCertificate,
+        revision: int,
+    ) -> None:
+        self._core, self._path, self._mount, self._name = core, path, mount, name
+        self.owned, self.revision, self._certificates = owned, revision, owned.certificates()
+        self._request_path = f"{path}/{'issue' if owned.key else 'sign'}/{name.role}"
+        self._data: JSON = {"common_name": name.name} if owned.key else {"csr": owned.csr}
+
+    @classmethod
+    async def of(cls, core: AccessCore, path: str, mount: PkiMount, name: OwnedName) -> "Renewal":
+        return cls(core, path, mount, name, *await load(mount, name.row))
+
+    async def check(self) -> issue.Reissue:
+        """Returns what `run` would sign, without a change or an audit record.
+
+        Raises AccessDenied if the owner could not issue it on this node, else InvalidArgument.
+        """
+        await self._check_key()
+        return await self._plan(await self._core.user_subject(self._name.uid, self._gid()))
+
+    async def run(self) -> None:
+        """Renews without a request of the owner. Raises like `check`, and Conflict if the row has changed."""
+        gid = self._gid()
+        who = await self._core.authorizer(CallerCredentials(uid=self._name.uid, gid=gid))
+        subject = await self._core.user_subject(self._name.uid, gid)  # `who` may cache old groups
+        await self._renew(who, subject, self.owned, "automatic")
+
+    async def run_for(self, who: Authorizer) -> None:
+        """Renews at the owner's request. Raises like `run`, and Busy."""
+        if sum(expiry_s(one) >= self._mount.now_s() for one in self._certificates) > FORMER_MAX:
+            raise errors.Busy(f"{FORMER_MAX} former certificates are still valid: wait until one expires")
+        await self._renew(who, who.subject, owned_by(self._core, who.identity, self.owned), "requested")
+
+    @property
+    def is_newly_revoked(self) -> bool:
+        """Whether one of the certificates is revoked, and `mark_revoked` has yet to store that."""
+        rows = map(_revocation_row, self._certificates)
+        return not self.owned.is_revoked and any(map(self._mount.storage.stat, rows))
+
+    async def mark_revoked(self) -> None:
+        row, marked = self._name.row, replace(self.owned, is_revoked=True)
+        await self._mount.storage.commit({row: marked.packed()}, {row: self.revision})
+
+    def _gid(self) -> int:
+        """Returns the owner's gid. Raises AccessDenied if the uid may be somebody else on this host."""
+        core, owned, account = self._core, self.owned, self._core.account(self._name.uid)
+        user, groups = (account.name, account.groups) if account else ("", ())
+        if owned.user is None:  # another host may know the name under which the owner is disabled
+            is_owner = bool(user) or core.store.is_only_member or not core.opened().identities.index.revision
+        else:
+            is_owner = user == owned.user
+        if not is_owner:
+            raise errors.AccessDenied("the account of its owner is missing, or has another name")
+        if owned.gid is not None and (not owned.is_member or str(owned.gid) in groups):
+            return owned.gid
+        return int(groups[0]) if groups else _NO_GID
+
+    async def _check_key(self) -> None:
+        if self.owned.is_revoked or self.is_newly_revoked:
+            raise errors.InvalidArgument("it was revoked, or a former certificate of its key")
+        if await tidy.may_have_removed(self._mount, self._certificates[0]):
+            raise errors.InvalidArgument("it has expired, and tidy may have removed its revocation")
+        if not (self.owned.key or self.owned.csr):
+            raise errors.InvalidArgument("an earlier release has signed it, and did not keep its CSR")
+
+    async def _plan(self, owner: Subject) -> issue.Reissue:
+        decision = decide(owner, SecretsOperation.UPDATE, self._request_path, data=self._data)
+        if not decision.is_allowed:
+            raise decision.refusal()
+        return await issue.reissue(
+            self._mount, owner.identity, self._name.role, self._data, self._certificates[0]
+        )
+
+    async def _renew(self, who: Authorizer, owner: Subject, owned: OwnedCertificate, kind: str) -> None:
+        mount, row = self._mount, self._name.row
+        with who.record(SecretsOperation.UPDATE, self._request_path) as entry:
+            entry.add(details=json.dumps({"renewal": kind}))
+            await self._check_key()
+            response, rows = await (await self._plan(owner)).sign(mount)
+            data, now_s = response.data or {}, mount.now_s()
+            valid = [one for one in self._certificates if expiry_s(one) >= now_s]
+            expired = [one for one in self._certificates if expiry_s(one) < now_s]
+            renewed = replace(
+                owned,
+                certificate=data["certificate"],
+                chain=data["ca_chain"],
+                expiration=data["expiration"],
+                time_ns=mount.clock.time_ns(),
+                former=[one.public_bytes(Encoding.PEM).decode() for one in valid],
+                host=self._core.host(),
+            )
+            gone = {path: None for one in expired for path in certificate_rows(one)}
+            absent = dict.fromkeys([*rows, *map(_revocation_row, self._certificates)], 0)
+            # It is one commit, so a node that comes second leaves no certificate behind.
+            await mount.storage.commit(
+                {**gone, **rows, row: renewed.packed()}, {**absent, row: self.revision}
+            )
+            entry.add(details=json.dumps({"renewal": kind, "serial_number": data["serial_number"]}))
+            await self._core.opened().leases.begin(response, self._path, self._request_path, owner.identity)
+
+
+def _revocation_row(certificate: x509.Certificate) -> str:
+    return f"revoked/{serial_path(certificate.serial_number)}"

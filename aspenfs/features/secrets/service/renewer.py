@@ -1,0 +1,201 @@
+"""Schedules the renewals of the certificates in the FUSE mount, and warns of those that will expire.
+
+Every unsealed node does this, leader or not. The node that has signed a certificate renews it after half of
+its lifetime, and the others stand in a little later, one after the other. There is no polling: the task
+sleeps until a certificate is due, the node is unsealed, or a row changes on which renewals depend.
+"""
+
+import logging
+import math
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.identity.index import IDENTITY
+from aspenfs.access.core.maintenance import TURN
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.storage import ENTRIES, MOUNT_BYTES
+from aspenfs.access.core.unsealed import SYSTEM, USERS
+from aspenfs.features.secrets.core.pki.authority import expiry_s
+from aspenfs.features.secrets.core.pki.engine import PkiEngine
+from aspenfs.features.secrets.core.pki.lifetime import rfc3339
+from aspenfs.features.secrets.core.pki.mount import PkiMount
+from aspenfs.features.secrets.core.pki.owned import ROWS, OwnedName
+from aspenfs.features.secrets.core.pki.renewal import Renewal
+from aspenfs.features.warnings import first_few
+from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.state_machine.types import Event
+
+log = logging.getLogger(__name__)
+
+PAUSE_S: Final = 0.5  # between two passes: it merges bursts of changes, and paces the retries in an outage
+RECHECK_S: Final = 50  # after which a pass checks a refusal again, since a host's accounts change unseen
+STAND_IN_S_MAX: Final = 60  # until the last node stands in; a tenth of the lifetime if that is less
+ISSUER_NOTICE_S_MAX: Final = 30 * 86_400  # a third of the issuer's lifetime if that is less
+_RIGHTS: Final = tuple(ENTRIES + bytes.fromhex(mount.storage) for mount in (SYSTEM, USERS, IDENTITY))
+_OVERDUE: Final = "no node has renewed it in time"
+_ADVICE: Final = (
+    "fix the cause, or have the owner remove the certificate and request it again; "
+    "`aspen secrets delete PATH` revokes and removes one that is no longer needed"
+)
+
+
+class Outlook(NamedTuple):
+    """What this node expects for one certificate. Times are seconds since the epoch."""
+
+    revision: int
+    checked_s: float
+    expires_s: int
+    attempt_s: float  # infinite if this node makes no attempt
+    warnings: Sequence[tuple[float, str]]  # causes, each with the time from which it holds
+    refusal: str = ""
+
+
+class CertificateRenewer:
+    """The renewals of one node, and the feature's `Monitor`. `nodes` returns the ids of the members."""
+
+    def __init__(self, core: AccessCore, nodes: Callable[[], Collection[int]]) -> None:
+        self._core, self._nodes = core, nodes
+        self._outlooks: dict[str, Outlook] = {}  # by mount and row: pki/files/UID/ROLE/NAME
+        self._outdated: set[str] = set()
+        self._has_new_rules = False
+        self._changed = trio.Event()
+        core.store.observe(self._observe, (ENTRIES[:2],))
+        core.seal.on_unsealed.append(lambda: self._changed.set())
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for key, *_ in events:
+            row = key[len(ENTRIES) + MOUNT_BYTES :]
+            if key.startswith(_RIGHTS) or row == b"ca" or row.startswith((b"role/", b"revoked/")):
+                self._has_new_rules = True
+                self._changed.set()
+            # The maintenance writes TURN once a minute, which covers state transfers and jumps of the clock.
+            elif key == TURN or row.startswith(ROWS.encode()):
+                self._changed.set()
+
+    def _now_s(self) -> float:
+        return self._core.clock.time_ns() / 1e9
+
+    async def run(self) -> None:
+        await repeat(PAUSE_S, self._renew_and_wait)
+
+    async def _renew_and_wait(self) -> None:
+        self._changed, next_s = trio.Event(), math.inf
+        with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
+            next_s = await self.renew_due()
+        with trio.move_on_after(max(0, next_s - self._now_s())):
+            await self._changed.wait()
+
+    async def renew_due(self) -> float:
+        """Renews what is due, and returns the time of the next attempt. Raises Sealed."""
+        if not self._core.seal.is_open:
+            raise errors.Sealed
+        if self._has_new_rules:
+            self._has_new_rules, self._outdated = False, set(self._outlooks)
+        mounts = self._core.opened().mounts
+        found = {
+            f"{mount.path}/{row}": (mount.path, engine.mount, OwnedName.of_row(row))
+            for mount in (await mounts.table()).values()
+            if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine)
+            for row in engine.mount.storage.walk(ROWS)
+        }
+        self._outlooks = {path: one for path, one in self._outlooks.items() if path in found}
+        for step in self._review, self._attempt:  # all warnings come first, since an attempt needs a quorum
+            for path, place in found.items():
+                # Another node was first, or the row is damaged, which `aspen check` reports.
+                try:
+                    await step(path, *place)
+                except (errors.Conflict, errors.NotFound, errors.Corrupt):
+                    self._outdated.add(path)
+        return min((one.attempt_s for one in self._outlooks.values()), default=math.inf)
+
+    async def _review(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
+        """Computes the outlook of a certificate, unless the last one still holds."""
+        last, row, now_s = self._outlooks.get(path), mount.storage.stat(name.row), self._now_s()
+        is_current = last and row and last.revision == row.revision and path not in self._outdated
+        if last and is_current and (not last.refusal or abs(now_s - last.checked_s) < RECHECK_S):
+            return
+        await trio.lowlevel.checkpoint()
+        renewal = await Renewal.of(self._core, mount_path, mount, name)
+        self._outlooks[path] = await self._outlook(renewal, last)
+        self._outdated.discard(path)
+
+    async def _outlook(self, renewal: Renewal, last: Outlook | None) -> Outlook:
+        owned, store = renewal.owned, self._core.store
+        lifetime_s = owned.expiration - owned.time_ns / 1e9
+        attempt_s, overdue_s = owned.expiration - lifetime_s / 2, owned.expiration - lifetime_s / 3
+        is_first = owned.host == self._core.host() or store.is_only_member
+        if not is_first:
+            nodes = sorted({*self._nodes(), store.node_id})
+            attempt_s += min(lifetime_s / 10, STAND_IN_S_MAX) * (nodes.index(store.node_id) + 1) / len(nodes)
+        warnings, refusal = [(overdue_s, _OVERDUE)], ""
+        try:
+            issuer = (await renewal.check()).issuer
+            start_s, end_s = issuer.not_valid_before_utc.timestamp(), expiry_s(issuer)
+            notice_s = min((end_s - start_s) / 3, ISSUER_NOTICE_S_MAX)
+            warnings.append((end_s - notice_s, f"its issuer expires at {rfc3339(end_s)}"))
+        except (errors.AccessDenied, errors.InvalidArgument) as error:
+            refusal = str(error)
+            if is_first or isinstance(error, errors.InvalidArgument):  # the right may be for other hosts only
+                warnings = [(0, refusal)]
+            # The first node attempts it once nevertheless, which puts the refusal into the audit trail.
+            if not is_first or (last and last.revision == renewal.revision and last.attempt_s == math.inf):
+                attempt_s = math.inf
+        if renewal.is_newly_revoked:
+            attempt_s = 0
+        return Outlook(renewal.revision, self._now_s(), owned.expiration, attempt_s, warnings, refusal)
+
+    async def _attempt(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
+        outlook = self._outlooks.get(path)
+        if outlook is None or self._now_s() < outlook.attempt_s:
+            return
+        await trio.lowlevel.checkpoint()
+        await self._core.store.barrier()  # to see the renewals and revocations of other nodes
+        renewal = await Renewal.of(self._core, mount_path, mount, name)
+        try:
+            if renewal.is_newly_revoked:
+                await renewal.mark_revoked()
+            elif renewal.revision == outlook.revision:
+                await renewal.run()
+        except (errors.AccessDenied, errors.InvalidArgument) as error:
+            log.info("the certificate %r was not renewed: %s", path, error)
+            self._outlooks[path] = outlook._replace(attempt_s=math.inf)
+        self._outdated.add(path)
+        await self._review(path, mount_path, mount, name)
+
+    # --- `Monitor` ---
+
+    def _unrenewed(self) -> list[tuple[int, str, str]]:
+        """Returns expiry, path and cause of each certificate that will expire unrenewed, in order."""
+        now_s, outlooks = self._now_s(), self._outlooks if self._core.seal.is_open else {}
+        return sorted(
+            (one.expires_s, path, causes[0])
+            for path, one in outlooks.items()
+            if (causes := [cause for from_s, cause in one.warnings if from_s <= now_s])
+        )
+
+    def warnings(self) -> list[ClusterProblem]:
+        found = [
+            _printable(f"{path} (valid until {rfc3339(end_s)}; {cause})")
+            for end_s, path, cause in self._unrenewed()
+        ]
+        return (
+            [ClusterProblem(f"certificates expire unrenewed: {first_few(found)}", _ADVICE)] if found else []
+        )
+
+    def series(self) -> dict[str, float]:
+        unrenewed = self._unrenewed()
+        found: dict[str, float] = {"certificates_unrenewed": len(unrenewed)}
+        for end_s, path, _ in unrenewed:
+            label = _printable(path).replace("\\", "\\\\").replace('"', '\\"')
+            found[f'certificate_unrenewed_expiry_timestamp_seconds{{path="{label}"}}'] = end_s
+        return found
+
+
+def _printable(text: str) -> str:
+    """Escapes control characters, since users choose the names of their certificates."""
+    return "".join(one if one.isprintable() and one != "\\" else ascii(one)[1:-1] for one in text)
