@@ -4,8 +4,9 @@
     <mount>/roles/<role>/www.example.com/       mkdir(1) issues, touch(1) renews, rmdir(1) revokes:
         cert.pem key.pem chain.pem full.pem expires
     <mount>/roles/<role>/csr/NAME.csr           a CSR written to this file is signed into NAME.pem
+    <mount>/files/<uid>/<role>/<name>/          for administrators: everybody's, without key.pem
 
-A certificate issued this way is visible only to the uid that requested it, on every host, until that user
+A certificate below roles/ is visible only to the uid that requested it, on every host, until that user
 removes it. The private key is stored, encrypted, since programs reread it when they start.
 `core/pki/owned.py` has the rows, and `service/renewer.py` renews them.
 """
@@ -40,7 +41,8 @@ from aspenfs.vfs.tree import OpenFile
 ISSUED: Final = owned.ROWS
 PUBLIC: Final = {"ca.pem": "ca/pem", "chain.pem": "ca_chain", "crl.der": "crl", "crl.pem": "crl/pem"}
 REQUESTS: Final = "csr"
-_FILES: Final = ("cert.pem", "chain.pem", "expires", "full.pem", "key.pem")
+_WITHOUT_KEY: Final = ("cert.pem", "chain.pem", "expires", "full.pem")
+_FILES: Final = (*_WITHOUT_KEY, "key.pem")
 
 
 class PkiView(EngineView):
@@ -87,7 +89,24 @@ class PkiView(EngineView):
             case ["roles", role, name, file] if file in _FILES:
                 issued = await self._issued(who, role, name)
                 return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, file)), issued.time_ns)
+            case ["files", *below] if self._may_see_all(who):
+                if not below or self._storage.stat(path) or self._storage.names(f"{path}/", limit=1):
+                    return directory(listed=True)
+                content, time_ns = await self._file_of_any_owner(path)
+                return ViewStat(stat.S_IFREG | 0o400, len(content), time_ns)
         raise errors.NotFound(path)
+
+    def _may_see_all(self, who: Authorizer) -> bool:
+        operations = SecretsOperation.READ, SecretsOperation.LIST
+        return all(who.may_all(operation, f"{self._mount}/{ISSUED}") for operation in operations)
+
+    async def _file_of_any_owner(self, path: str) -> tuple[bytes, int]:
+        """Returns the content and the mtime of a file below files/."""
+        row, _, file = path.rpartition("/")
+        if file not in _WITHOUT_KEY:
+            raise errors.NotFound(path)
+        issued, _ = await owned.load(self._pki, row)
+        return _file(issued, file), issued.time_ns
 
     def _may_use(self, who: Authorizer, role: str) -> bool:
         return any(
@@ -104,7 +123,11 @@ class PkiView(EngineView):
     async def names(self, who: Authorizer, path: str) -> NamePager:
         match path.split("/"):
             case [""]:
-                return fixed_names([*PUBLIC, "roles"])
+                return fixed_names([*PUBLIC, "roles", *(["files"] if self._may_see_all(who) else [])])
+            case ["files", *_]:
+                await self.find(who, path)
+                below = {name.rstrip("/") for name in self._storage.names(f"{path}/")}
+                return fixed_names(sorted(below.union(_WITHOUT_KEY if self._storage.stat(path) else ())))
             case ["roles"]:
                 try:
                     return fixed_names(
@@ -202,6 +225,9 @@ class PkiView(EngineView):
             case ["roles", role, name, file]:
                 with who.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
                     return FrozenFile(_file(await self._issued(who, role, name), file))
+            case ["files", *_] if self._may_see_all(who):
+                await who.check(SecretsOperation.READ, f"{self._mount}/{path}")
+                return FrozenFile((await self._file_of_any_owner(path))[0])
         raise errors.AccessDenied(path)
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:

@@ -290,3 +290,19 @@ def test_the_task_sleeps_while_sealed_and_wakes_at_the_unseal():
             assert a.renewals() == ["ok"]
             assert 50 <= trio.lowlevel.current_statistics().seconds_to_next_deadline <= 60
             nursery.cancel_scope.cancel()
+
+
+def test_only_administrators_see_all_certificates_and_they_see_no_key():
+    @on_two_nodes
+    async def _(a, b):
+        root, file = User(b, b.user.tree, 0), f"pki/{ROW}/full.pem"
+        assert await root.names("pki/files") == ["1000"]
+        assert await root.names(f"pki/{ROW}") == ["cert.pem", "chain.pem", "expires", "full.pem"]
+        before = await root.stat(file)
+        assert await after(60, a)
+        assert (await root.stat(file)).mtime_ns > before.mtime_ns
+        assert await root.read(file) == await a.user.read(f"{PLACE}/full.pem")
+        with pytest.raises(errors.NotFound):
+            await root.read(f"pki/{ROW}/key.pem")
+        with pytest.raises(errors.NotFound):
+            await (await root.other({"pki/*": "read"})).stat("pki/files")
