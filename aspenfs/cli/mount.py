@@ -38,7 +38,7 @@ from aspenfs.daemon.mount_options import (
 from aspenfs.daemon.state_lock import ENDING_S, StateLock, holder_pid, is_dying
 from aspenfs.features.client_mounts.service import credentials_file
 from aspenfs.fuse import mounts
-from aspenfs.host import identity, state_swap
+from aspenfs.host import echo, identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory, runtime_path
 from aspenfs.host.python_child import module_command
@@ -337,8 +337,10 @@ def _called_by_mount() -> bool:
 
 def _check_rights(options: MountOptions) -> None:
     """Raises Refused if a user other than root gives `dev`, `suid`, or an `allow_other` that fuse.conf does
-    not permit.
+    not permit, and for `inotify` without the rights that it needs.
     """
+    if options.inotify and (obstacle := echo.obstacle()):
+        raise Refused(ExitCode.USAGE, f"option inotify: {obstacle}; -o noinotify mounts without it")
     if os.geteuid() == 0:
         return
     if options.allow_other and not user_allow_other(Path(FUSE_CONFIGURATION)):

@@ -39,7 +39,7 @@ SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
 _OF_FEATURES = {option.name: option for record in records() for option in record.options}
 REMEMBERED = ("metrics", "http", "http_cert", "http_key", "upload", "cache_bytes", *_OF_FEATURES)
 _WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
-_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
+_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "inotify", "listen", "advertise"})
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ class MountOptions(_FeatureFields):
     acl: bool | None = None  # POSIX access control lists; None: as the cluster has it
     sync: bool = False  # every change waits until it is committed
     wsync: bool = True  # in a cluster, close(2) and changes of names wait until they are committed
+    inotify: bool = False  # watchers also get the changes that were not made through this mount
     dev: bool = False
     suid: bool = False
     exec: bool = True
@@ -133,7 +134,9 @@ class MountOptions(_FeatureFields):
         return dataclasses.replace(self, words=words, **given_options(f"{name}=" for name in names))
 
     def to_json(self) -> str:
-        return json.dumps(dataclasses.asdict(self))
+        """Leaves out the unused fields that release 0.3.0 lacks, since it would refuse them."""
+        fields = dataclasses.asdict(self).items()
+        return json.dumps({name: value for name, value in fields if value or name not in ("inotify",)})
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -191,6 +194,11 @@ def parse_mount(
         check_tls("http", values, "other hosts would send their tokens in clear")
         for option in _OF_FEATURES.values():
             option.check(values)
+        if values.get("inotify") and values.get("read_only"):
+            raise errors.InvalidArgument(
+                "option inotify needs a writable mount: add noinotify, or leave ro out and give programs a "
+                "read-only bind mount, which gets all events"
+            )
     except errors.InvalidArgument as error:
         if not kept:
             raise
@@ -240,7 +248,7 @@ def is_remembered(word: str) -> bool:
     """Returns whether the next mount inherits this option. That includes `acl`, which the cluster may be
     unable to record.
     """
-    return word == "acl" or _key(word) in REMEMBERED
+    return word in ("acl", "inotify") or _key(word) in REMEMBERED
 
 
 def is_for_daemon(word: str) -> bool:
@@ -267,8 +275,7 @@ def _inherited(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
     Clearing an address, its certificate or its key clears both the certificate and the key.
     """
     replaced = {_key(word) for word in words}
-    if "noacl" in replaced:
-        replaced.add("acl")
+    replaced |= {name for name in ("acl", "inotify") if f"no{name}" in replaced}
     for name in _WITH_TLS:
         if {f"{name}=", f"{name}_cert=", f"{name}_key="} & {*words}:
             replaced |= {f"{name}_cert", f"{name}_key"}
@@ -290,7 +297,9 @@ def _effective(words: Sequence[str]) -> tuple[str, ...]:
         elif key in _DROPPED or key.startswith(("x-", "X-")):
             found[word] = word
     return tuple(
-        word for slot, word in found.items() if slot not in ("create", "state_dir") and word != f"{slot}="
+        word
+        for slot, word in found.items()
+        if slot not in ("create", "state_dir") and word not in (f"{slot}=", "noinotify")
     )
 
 
@@ -488,6 +497,8 @@ _SWITCHES: dict[str, tuple[str, object]] = {
     "allow_suid": ("suid", True),
     "acl": ("acl", True),
     "noacl": ("acl", False),
+    "inotify": ("inotify", True),
+    "noinotify": ("inotify", False),
     "create": ("create", True),
     "keeper": ("keeper", True),
     "nokeeper": ("keeper", False),

@@ -36,7 +36,9 @@ from aspenfs.daemon.check.node import OnlineCheck
 from aspenfs.daemon.check.object_stores import ObjectsCheck
 from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.cluster_parts import ClusterParts
+from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.open_writers import OpenWriters
 from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
@@ -52,6 +54,7 @@ from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.resources import Resources
 from aspenfs.fuse import handshake, tap
+from aspenfs.fuse.echo import Echo
 from aspenfs.fuse.extra_requests import ExtraRequests
 from aspenfs.fuse.handshake import Handshake
 from aspenfs.fuse.locks import lock_calls, lock_fast_paths
@@ -239,6 +242,15 @@ class Node:
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
         store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
         self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
+        self._writers = OpenWriters(
+            filesystem, peers, lambda: cluster.members.configuration.members - {store.node_id}
+        )
+        self._inotify: Inotify | None = None
+        if options.inotify:
+            self._inotify = Inotify(filesystem, store, self._writers, is_successor=self._is_kept)
+            status.warnings.append(self._inotify.warnings)
+            store.replaced.append(self._inotify.compare_all)
+            store.ahead.ended.append(self._inotify.compare_all)
         self._is_unmounting = self._is_unmounted = False
         self._announcing = trio.CancelScope()
 
@@ -273,6 +285,7 @@ class Node:
                     self.filesystem.take_over(
                         takeover.generation, is_behind=is_behind, private=takeover.take_files()
                     )
+                self._writers.serve()
                 await self.trees.begin()
                 if not opens_early:
                     await serve_control()
@@ -310,16 +323,17 @@ class Node:
                 operations = Operations(self.filesystem, self.overrides, acl=self.cluster.acl.is_on)
                 calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
                 fast_paths = lock_fast_paths(self.filesystem)
+                echo, initialised = Echo(operations, options.mountpoint), self._handshake().initialised
                 try:
                     stays = await serve(
                         operations,
-                        RawCalls(calls, self._handshake().initialised, fast_paths, operations.endless),
+                        RawCalls(calls, initialised, fast_paths, operations.endless, echo.answer),
                         options.mountpoint,
                         options.fuse_options(),
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,
                         no_spin=lambda: self.store.committing or self.chunks.sync.busy,
                         notifier=self.notifier,
-                        ready=partial(self._mounted, nursery, progress),
+                        ready=partial(self._mounted, nursery, progress, echo),
                         stop=self.stop,
                         keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
                     )
@@ -464,10 +478,12 @@ class Node:
         except Exception:
             log.exception("another node becomes the leader when this one is gone")
 
-    def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks) -> None:
+    def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks, echo: Echo) -> None:
         progress.mounted()
         self._is_kept = self.takeover is not None
         nursery.start_soon(self._announce, progress)
+        if self._inotify is not None:
+            nursery.start_soon(self._inotify.run, echo, self.stop)
 
     async def _announce(self, progress: MountCallbacks) -> None:
         """Waits for the trees' startup work, and then reports readiness."""

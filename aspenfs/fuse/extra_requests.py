@@ -116,7 +116,7 @@ class ExtraRequests:
         fh, target, keep, inode, timeouts, attr = made
         entry = self.operations.attributes(inode, timeouts, attr)
         flags = (target.direct_io and _DIRECT_IO) | (keep and _KEEP_CACHE)
-        return _entry_out(entry) + _OPEN_OUT.pack(fh, flags)
+        return entry_out(entry) + _OPEN_OUT.pack(fh, flags)
 
     async def statx(self, request: RawRequest) -> bytes:
         caller = RawCaller(request.uid, request.gid, request.pid, 0)
@@ -131,7 +131,7 @@ class ExtraRequests:
         return _STATFS_OUT.pack(blocks, free, free, inodes, inodes_free, size, NAME_BYTES_MAX, size)
 
 
-def _entry_out(entry: pyfuse3.EntryAttributes) -> bytes:
+def entry_out(entry: pyfuse3.EntryAttributes) -> bytes:
     seconds, ns = zip(*map(_split, (entry.st_atime_ns, entry.st_mtime_ns, entry.st_ctime_ns)), strict=True)
     entry_s, entry_ns = _split(round(entry.entry_timeout * _S))
     attr_s, attr_ns = _split(round(entry.attr_timeout * _S))

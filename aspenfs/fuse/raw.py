@@ -18,11 +18,14 @@ import trio
 
 from aspenfs.fuse import tap
 from aspenfs.fuse.streaming_files import StreamingFiles
+from aspenfs.host.echo import GID as ECHO_GID
 
 log = logging.getLogger(__name__)
 
 INIT: Final = 26
 INTERRUPT: Final = 36
+ECHO_REFUSAL: Final = errno.ENOMEM  # after another error of a LOOKUP, the kernel would drop the name
+_GETXATTR: Final = 22  # the echo process must get true ACLs, since the kernel caches them for everybody
 _INTERRUPTED: Final = struct.Struct("=Q")
 
 
@@ -57,6 +60,10 @@ class Uninterruptible:
         return self.handler(request)
 
 
+async def _refuse_echo(request: RawRequest) -> bytes:
+    raise pyfuse3.FUSEError(ECHO_REFUSAL)
+
+
 class RawCalls:
     """Dispatches one mount's intercepted requests to their handlers, by opcode."""
 
@@ -66,12 +73,15 @@ class RawCalls:
         initialised: tap.Interceptor | None = None,
         fast_paths: Mapping[int, FastPath] = MappingProxyType({}),
         endless: StreamingFiles | None = None,
+        echo: Handler = _refuse_echo,
     ) -> None:
         """`initialised` receives the kernel's INIT before libfuse answers it. `fast_paths` are synchronous
-        handlers, which are tried before `handlers`.
+        handlers, which are tried before `handlers`. `echo` gets the requests of echo processes (`echo.py`),
+        including those that a previous daemon has left.
         """
         self._handlers, self._initialised, self._fast_paths = handlers, initialised, fast_paths
         self.endless = endless or StreamingFiles()  # its reads are interrupted from here too
+        self._echo = Uninterruptible(echo)
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -97,12 +107,16 @@ class RawCalls:
                 return True
             assert self._nursery is not None
             request = RawRequest(opcode, unique, header.inode, header.uid, header.gid, header.pid, arguments)
-            fast_path = self._fast_paths.get(opcode)
+            handler, fast_path = self._handlers.get(opcode), self._fast_paths.get(opcode)
+            if header.gid == ECHO_GID and header.uid == 0 and opcode != _GETXATTR:
+                handler, fast_path = self._echo, None
+            if handler is None:
+                return False
             if fast_path is not None and (payload := fast_path(request)) is not None:
                 tap.reply(unique, payload)
                 return True
             self._under_way[unique] = scope = trio.CancelScope()
-            self._nursery.start_soon(self._serve, request, scope)
+            self._nursery.start_soon(self._serve, handler, request, scope)
         except pyfuse3.FUSEError as refused:
             tap.reply(unique, error=refused.errno)
         except Exception:
@@ -111,8 +125,8 @@ class RawCalls:
             tap.reply(unique, error=errno.EIO)
         return True
 
-    async def _serve(self, request: RawRequest, scope: trio.CancelScope) -> None:
-        handler, payload, error = self._handlers[request.opcode], b"", errno.EINTR
+    async def _serve(self, handler: Handler, request: RawRequest, scope: trio.CancelScope) -> None:
+        payload, error = b"", errno.EINTR
         try:
             with nullcontext() if isinstance(handler, Uninterruptible) else scope:
                 payload = await handler(request)

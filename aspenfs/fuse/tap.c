@@ -23,6 +23,8 @@
 
 enum { HEAD_BYTES = 128, PATCHES_MAX = 8 };
 
+static const uint32_t ECHO_GID = 0xFFFFFFF0; /* host/echo.py; `take` is called for all requests with it */
+
 typedef int (*taker)(const void *request, size_t size); /* 1: the program answers, 0: libfuse does */
 
 unsigned char tap_head[HEAD_BYTES]; /* the first bytes of the request that libfuse read last */
@@ -273,7 +275,7 @@ static ssize_t tap_read(int fd, void *request, size_t size, void *userdata)
         errno = EINTR;
     if (got < (ssize_t)sizeof *header)
         return got;
-    if (take && header->opcode < 64 && taken_opcodes >> header->opcode & 1
+    if (take && (header->gid == ECHO_GID || (header->opcode < 64 && taken_opcodes >> header->opcode & 1))
         && take(uncopied ? uncopied : request, (size_t)got))
         return interrupted();
     memcpy(tap_head, request, got < HEAD_BYTES ? (size_t)got : HEAD_BYTES);

@@ -135,8 +135,8 @@ def patch(unique: int, offset: int, set_bits: int, clear_bits: int = 0) -> None:
 
 
 def take(opcodes: Collection[int], function: Interceptor) -> None:
-    """Passes each later request with one of `opcodes` to `function` before libfuse. The function returns True
-    if it handles the request, and must not raise.
+    """Passes each later request with one of `opcodes`, or with the echo process's group, to `function` before
+    libfuse. The function returns True if it handles the request, and must not raise.
     """
     global _taker
 

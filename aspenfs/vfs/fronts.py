@@ -5,6 +5,7 @@ change through one front has the tree as its origin, like those of all the other
 announces it before it returns (`FileSystem.announce`). docs/dev/design/clients.md has the protocol.
 """
 
+from collections.abc import Callable
 from typing import Protocol
 
 from aspenfs.vfs.tree import Invalidation, Tree
@@ -24,12 +25,14 @@ class Front(Protocol):
 
 class Fronts:
     """Records which fronts hold which inodes, and passes invalidations to them. A tree keeps its state for a
-    held inode, as for one that the kernel knows. `are_used` is whether any front has ever held one.
+    held inode, as for one that the kernel knows. `are_used` is whether any front has ever held one. `changed`
+    receives what a front other than the kernel changes, for inotify.
     """
 
     def __init__(self) -> None:
         self.holders: dict[tuple[Tree, int], set[Front]] = {}
         self.are_used = False
+        self.changed: Callable[[Tree, Invalidation], None] = lambda tree, changed: None
 
     def hold(self, front: Front, tree: Tree, ino: int) -> None:
         self.holders.setdefault((tree, ino), set()).add(front)
@@ -45,6 +48,8 @@ class Fronts:
     def invalidate(self, tree: Tree, invalidation: Invalidation, but: Front | None = None) -> None:
         """Passes an invalidation to the fronts that hold its inode, or the directory of its name."""
         ino, data, parent, name, child = invalidation
+        if but is not None:
+            self.changed(tree, invalidation)
         if ino is not None:
             self._pass(tree, ino, Invalidation(ino, data), but)
         if parent is not None:

@@ -32,7 +32,9 @@ _RESERVED_INOS: Final = 1024  # by one record of the ledger
 
 
 class RootTree(Tree):
-    """The read-only root directory of a whole mount, with one entry per tree."""
+    """The read-only root directory of a whole mount, with one entry per tree. Its other numbers are the
+    made-up inodes of `fuse/echo.py`, which lead nowhere.
+    """
 
     root = ROOT_INODE
     entry_timeout_s = attr_timeout_s = 3600.0
@@ -51,10 +53,12 @@ class RootTree(Tree):
         return [name for name in self.trees if name != SNAPSHOTS_NAME]
 
     async def getattr(self, ino: int) -> Attr:
+        if ino != ROOT_INODE:
+            raise errors.NotFound(ino)
         return self.attr
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        return self._listed(), None
+        return self._listed() if ino == ROOT_INODE else (), None
 
     def listing_version(self, ino: int) -> int | None:
         return 0
@@ -220,7 +224,7 @@ class MountInodes:
         """
         if tree is self.root_tree:
             below = self.root_tree.trees.get(name)
-            if below is None:
+            if below is None or ino != ROOT_INODE:
                 raise errors.NotFound(name)
             return below, await below.top_of(ino)
         return tree, await tree.lookup(ino, name)

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs.inotify.source import ChangeSource
 from aspenfs.vfs.lock_table import Lock
 
 
@@ -275,6 +276,7 @@ class Tree:
     keyspaces: Collection[bytes] = ()  # of two bytes, whose changes concern the tree
     shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
     read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
+    inotify: ChangeSource | None = None  # None: its watchers get only the kernel's own events
     checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
     # Its requests go to a member, which runs their barriers and checks their paths (`CACHED_PATH`).
     is_remote = False

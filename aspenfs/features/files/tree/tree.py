@@ -25,6 +25,7 @@ from aspenfs.features.files.core.trash.manager import Trash
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import InodeStats
+from aspenfs.features.files.tree.inotify import FileChanges
 from aspenfs.features.files.tree.open_files import OpenFiles, closes_later
 from aspenfs.features.files.tree.quota import within_quota
 from aspenfs.features.files.tree.removers import Removers
@@ -133,6 +134,7 @@ class FilesTree(Tree):
             stats=self.stats,
         )
         self.quotas, self.trash = Quotas(self.names), Trash(self.names, self.orphans)
+        self.inotify = FileChanges(self.open_files)
         self.removers = Removers(volume)
         self.listing = DirectoryLister(self.store, self.names, self.stats)
 

@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.kv.tree import attributes, namespace, provisional, takeover
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
+from aspenfs.features.kv.tree.inotify import KeyChanges
 from aspenfs.features.kv.tree.invalidations import invalidations
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
 from aspenfs.features.kv.tree.listing import list_names
@@ -78,6 +79,7 @@ class KVTree(Tree):
         self._opening: list[int] = []  # inodes that a waiting `create` will return, so they are not forgotten
         self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None, mount)
         self.usage, self.mount = usage, mount or Mount()
+        self.inotify = KeyChanges(self.space)
         self.rights = None if view is None else KeyRights(self.space, view, subjects)
 
     @property

@@ -1,0 +1,209 @@
+"""The task behind `-o inotify`: collects changes, finds the watches, and has their events raised.
+
+Changes are only listed until a search has found a watch. docs/dev/design/inotify.md has the design.
+"""
+
+import errno
+import logging
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.daemon.open_writers import ANSWER_S, OpenWriters
+from aspenfs.daemon.tasks import pause
+from aspenfs.fuse.echo import Echo
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inotify.source import ITSELF, Place
+from aspenfs.vfs.inotify.watches import Batch, Notice, Watches
+from aspenfs.vfs.tree import Invalidation, Tree
+
+log = logging.getLogger(__name__)
+
+_EVENTS_MAX: Final = 20_000  # between two rounds; beyond either bound, all watched inodes are compared
+_EVENT_BYTES_MAX: Final = 64 << 20
+_GATHER_S: Final = 0.01  # for the rest of a burst
+_IDLE_S: Final = 1.0  # at least, between searches without changes; they find watches before a takeover
+# The rest after a search, in multiples of its CPU time: with watches, without any, and without changes.
+_REST_WATCHED, _REST_UNWATCHED, _REST_IDLE = 5, 100, 500
+_REST_SAVED_S: Final = 5.0  # of earlier rest that counts, so that a few changes in a row do not wait
+_CLIENT_NAME_S: Final = 5.0  # for which a change of a name counts as that of the client that has named it
+_WRITERS_S: Final = 0.05  # at least, between two questions about a file that is still open
+_CLOSES_MAX: Final = 32  # files in one such question
+_ATTEMPTS: Final = 3  # for a notice whose path changes meanwhile
+_LASTING: Final = (errno.ECHILD, errno.EROFS, errno.ENODEV, errno.ENOTCONN, errno.EPERM, errno.EACCES)
+
+
+class Inotify:
+    """Construct it before the store runs, so that a successor sees the changes with which it catches up."""
+
+    def __init__(self, fs: FileSystem, store: Store, writers: OpenWriters, *, is_successor: bool) -> None:
+        self._fs, self._store, self._writers = fs, store, writers
+        trees = [(tree, tree.inotify) for tree in fs.inodes.trees if tree.inotify is not None]
+        self._trees = [Watches(fs.inodes, *each, trio.lowlevel.checkpoint) for each in trees]
+        self._origins = [tree.origin for tree, _ in trees if tree.origin is not None]
+        self._facts = fs.inodes.table("inotify")
+        self._batches: list[Batch] = []
+        self._event_count = self._event_bytes = 0
+        self._client_names: dict[Place, float] = {}
+        self._client_edits: dict[Tree, set[tuple[int, bool]]] = {}
+        self._has_gap = self._is_watched = is_successor
+        self._rested_s = 0.0  # when the searches so far have had their rest
+        self._changed, self._failure = trio.Event(), ""
+        store.observe(self._observe, {keyspace for tree, _ in trees for keyspace in tree.keyspaces})
+        fs.fronts.changed = self._changed_by_front
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        is_own = origin in self._origins
+        if is_own and not (self._is_watched or self._client_names):
+            return
+        self._event_count += len(events)
+        self._event_bytes += sum(len(row.value) for event in events for row in event[1:] if row)
+        if self._event_count > _EVENTS_MAX or self._event_bytes > _EVENT_BYTES_MAX:
+            self._has_gap = True
+        else:
+            self._batches.append(Batch(revision, events, is_own))
+        self._changed.set()
+
+    def _changed_by_front(self, tree: Tree, changed: Invalidation) -> None:
+        if changed.parent is not None:
+            self._client_names[self._fs.inodes.inode_of(tree, changed.parent), changed.name] = (
+                time.monotonic()
+            )
+        elif changed.ino is not None:
+            self._client_edits.setdefault(tree, set()).add((changed.ino, changed.data))
+            self._changed.set()
+
+    def compare_all(self, cause: object = None) -> None:
+        """Call it when the state has changed without events."""
+        self._has_gap = True
+        self._changed.set()
+
+    def warnings(self) -> list[tuple[str, str]]:
+        advice = "they follow once the cause is fixed; the mount must be writable and at its mountpoint"
+        return [(f"inotify events are held up: {self._failure}", advice)] if self._failure else []
+
+    async def run(self, echo: Echo, stop: trio.Event) -> None:
+        """Raises events until `stop` is set. Call it when the mount answers."""
+        announced = self._facts.get("revision", self._store.revision)
+        self._batches = [batch for batch in self._batches if batch.revision > announced]
+        self._has_gap = self._is_watched
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._repeat, echo)
+                await stop.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            await echo.stop()
+
+    async def _repeat(self, echo: Echo) -> None:
+        while True:
+            try:
+                cost_s = await self._round(echo)
+                self._failure = ""
+                await self._rest(echo, cost_s)
+            except Exception as error:
+                if str(error) != self._failure:
+                    is_bug = not isinstance(error, OSError | errors.AspenError)
+                    log.log(logging.ERROR if is_bug else logging.INFO, "inotify: %s", error, exc_info=is_bug)
+                self._failure, self._has_gap = str(error), True
+                await trio.sleep(_IDLE_S)
+
+    async def _round(self, echo: Echo) -> float:
+        """Raises the events of all changes so far, except CLOSE_WRITE. Returns the search's CPU time."""
+        await self._send_all(echo)  # what a failure has left
+        batches, edits, has_gap, names = self._batches, self._client_edits, self._has_gap, self._client_names
+        self._batches, self._client_edits, self._has_gap, self._changed = [], {}, False, trio.Event()
+        self._event_count = self._event_bytes = 0
+        revision, now_s, inodes = self._store.revision, time.monotonic(), self._fs.inodes
+        self._client_names = {name: at_s for name, at_s in names.items() if now_s < at_s + _CLIENT_NAME_S}
+        found, cost_s = await echo.search()
+        watched: dict[Tree, set[int]] = {watches.tree: set() for watches in self._trees}
+        for inode in filter(inodes.knows, found):
+            watched.get(inodes.locate(inode)[0], set()).add(inode)
+        self._is_watched = any(watched.values())
+        for watches in self._trees:
+            await watches.update(watched[watches.tree], batches, names.keys(), has_gap=has_gap)
+            await watches.finish(edits.get(watches.tree, ()), now_s)
+        await self._send_all(echo)
+        self._facts["revision"] = revision
+        return cost_s
+
+    async def _rest(self, echo: Echo, cost_s: float) -> None:
+        """Raises the CLOSE_WRITEs that become due, and returns when the next round is."""
+        began_s = trio.current_time()
+        while True:
+            self._writers.tick()
+            for watches in self._trees:
+                await self._close_files(echo, watches)
+            last_s = max((at_s for one in self._trees for at_s in one.unclosed.values()), default=0)
+            with trio.move_on_after(min(_IDLE_S, _WRITERS_S + (time.monotonic() - last_s) / 10)):
+                await self._changed.wait()
+            if self._changed.is_set() or trio.current_time() > began_s + max(_IDLE_S, cost_s * _REST_IDLE):
+                break
+        rest_s = cost_s * (_REST_WATCHED if self._is_watched else _REST_UNWATCHED)
+        self._rested_s = max(self._rested_s, began_s - _REST_SAVED_S) + rest_s
+        await trio.sleep(max(_GATHER_S, self._rested_s - trio.current_time()))
+
+    async def _wait_invalidated(self) -> None:
+        """Waits until the kernel has dropped the old attributes and pages, which a watcher would read."""
+        kernel = self._fs.coherence.kernel
+        mark = kernel.mark()
+        with trio.move_on_after(ANSWER_S):
+            while not kernel.is_finished(mark):
+                await pause()
+
+    async def _send_all(self, echo: Echo) -> None:
+        echo.reached.clear()
+        for watches in self._trees:
+            if watches.notices:
+                await self._wait_invalidated()
+            with suppress(errors.Sealed):  # the other trees go on
+                while watches.notices:
+                    await _send(echo, watches.notices[0])
+                    watches.notices.popleft()
+                watches.record()
+
+    async def _close_files(self, echo: Echo, watches: Watches) -> None:
+        """Raises CLOSE_WRITE for the files that no node has open, and that have not changed meanwhile."""
+        source, unclosed = watches.source, watches.unclosed
+        places = sorted(unclosed, key=lambda place: place[1] == ITSELF)
+        echo.reached.clear()
+        with suppress(errors.AspenError, trio.TooSlowError):  # they wait for a majority, or an unseal
+            for start in range(0, len(places), _CLOSES_MAX):
+                some = {one: (watches.ino(one[0]), one[1]) for one in places[start : start + _CLOSES_MAX]}
+                entries = {place: await source.entry(*own) for place, own in some.items()}
+                names = {place: source.shared_name(*own) for place, own in some.items()}
+                busy = await self._writers.find(
+                    watches.tree.name, {names[one]: unclosed[one] for one in some}
+                )
+                for place in (place for place in some if names[place] not in busy):
+                    if (entry := entries[place]) is not None:
+                        gate = watches.tree.read_gate
+                        with trio.fail_after(ANSWER_S):
+                            await (gate.before_read(entry.number) if gate else self._store.barrier())
+                        await self._wait_invalidated()
+                        if await source.entry(*some[place]) != entry:
+                            continue
+                        await _send(echo, Notice("close_write", place, entry.mode))
+                    elif self._changed.is_set():  # the next round may find it renamed
+                        continue
+                    del unclosed[place]
+
+
+async def _send(echo: Echo, notice: Notice) -> None:
+    """Sends a notice, or drops one that later changes keep overtaking. Raises OSError if none can be sent."""
+    for attempt in range(_ATTEMPTS):
+        try:
+            return await echo.send(notice)
+        except (OSError, errors.AspenError) as error:
+            if isinstance(error, errors.Sealed) or (isinstance(error, OSError) and error.errno in _LASTING):
+                raise
+            log.debug("inotify: kind=%s inode=%d errno=%s", notice.kind, notice.place[0], error.errno)
+            await trio.sleep(attempt * _GATHER_S)
+    return None

@@ -1,0 +1,225 @@
+"""Raises inotify events: has the echo process (`host/echo.py`) make a call, and answers its requests.
+
+Nothing here changes a tree. A name that the call needs in another state, such as one that is removed already,
+is *made up* for that process alone. The kernel may cache none of these replies.
+"""
+
+import errno
+import itertools
+import marshal
+import os
+import secrets
+import socket
+import stat
+import struct
+import subprocess
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+from pyfuse3 import FUSEError
+
+from aspenfs import errors
+from aspenfs.fuse import mounts
+from aspenfs.fuse.extra_requests import RawCaller, entry_out
+from aspenfs.fuse.operations import FOPEN_KEEP_CACHE, FOPEN_NOFLUSH, Operations
+from aspenfs.fuse.raw import ECHO_REFUSAL, RawRequest
+from aspenfs.host import children, echo, python_child
+from aspenfs.vfs.coherence import UNCACHED
+from aspenfs.vfs.inodes import INO_BITS, INO_MASK, ROOT_INODE
+from aspenfs.vfs.inotify.source import ITSELF, Place
+from aspenfs.vfs.inotify.watches import Notice
+from aspenfs.vfs.tree import Attr
+
+_LOOKUP, _GETATTR, _SETATTR, _MKNOD, _MKDIR, _OPEN = 1, 3, 4, 8, 9, 14
+_WITHOUT_RESULT: Final = frozenset({10, 11, 12, 24, 25})  # UNLINK, RMDIR, RENAME, REMOVEXATTR, FLUSH
+_OPEN_OUT: Final = struct.pack("=QI4x", 0, FOPEN_KEEP_CACHE | FOPEN_NOFLUSH)  # no open file has handle 0
+_ATTR_AT: Final = 40  # in struct fuse_entry_out; struct fuse_attr_out has 16 bytes before it
+_HIDDEN: Final = 2  # the inode of a directory in the root that only the echo process sees
+_EXIT_S: Final = 1.0  # for the killed process to end
+
+
+class Echo:
+    """Raises one event at a time. `reached` collects the calls that real inodes got, as (kind, inode)."""
+
+    def __init__(self, operations: Operations, mountpoint: str) -> None:
+        self._operations, self._inodes, self._mountpoint = operations, operations.fs.inodes, mountpoint
+        self._process: tuple[subprocess.Popen[bytes], trio.SocketStream] | None = None
+        self._device: int | None = None
+        self._hidden = secrets.token_hex(16).encode()
+        self._numbers = itertools.count(time.monotonic_ns() // 10_000 & INO_MASK)  # above a predecessor's
+        self._call, self._user = "", RawCaller(0, 0, 0, 0)
+        self._names: dict[Place, int] = {}  # made up; 0 for an absent one
+        self._types: dict[int, int] = {}  # of the inodes of those names
+        self.reached: set[tuple[str, int]] = set()
+
+    # --- the process ---
+
+    async def search(self) -> tuple[set[int], float]:
+        """Returns the watched inodes, and the CPU time that it took to find them. Raises OSError."""
+        found: tuple[set[int], float] = await self._request(None)
+        return found
+
+    async def _request(self, request: Any) -> Any:
+        self._process = _, stream = self._process or self._start()
+        try:
+            await stream.send_all(marshal.dumps(request))
+            length = int.from_bytes(await children.receive(stream, echo.LENGTH_BYTES))
+            return marshal.loads(await children.receive(stream, length))
+        except (EOFError, trio.BrokenResourceError):
+            await self.stop()
+            raise ChildProcessError(errno.ECHILD, "the echo process has ended") from None
+
+    def _start(self) -> tuple[subprocess.Popen[bytes], trio.SocketStream]:
+        """Starts the process from the main thread, since it dies with the thread that has started it."""
+        if self._device is None:
+            if (mount := mounts.find_mount(self._mountpoint)) is None:
+                raise OSError(errno.ENODEV, f"nothing is mounted at {self._mountpoint}")
+            self._device = mount.minor
+        arguments = os.getpid(), self._mountpoint, self._device, self._hidden.decode()
+        options = python_child.prepare_bare(echo.__name__, *arguments, imports=[echo.__name__])
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            process = subprocess.Popen(**options, stdin=theirs.fileno(), stdout=theirs.fileno())
+            return process, trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup()))
+
+    async def stop(self) -> None:
+        if self._process is not None:
+            (process, stream), self._process = self._process, None
+            process.kill()
+            stream.socket.close()
+            with trio.CancelScope(shield=True), suppress(subprocess.TimeoutExpired):
+                await trio.to_thread.run_sync(process.wait, _EXIT_S)
+
+    # --- calls ---
+
+    async def send(self, notice: Notice) -> None:
+        """Raises the events of a notice. Raises OSError or AspenError, as when its path has just changed."""
+        kind, (inode, name), mode, target, moved = notice
+        is_directory, is_edit = stat.S_ISDIR(mode), kind not in ("create", "delete", "move")
+        self._names, self._types = {(ROOT_INODE, self._hidden): _HIDDEN}, {_HIDDEN: stat.S_IFDIR}
+        calls = {"create": ("mknod", "mkdir"), "delete": ("unlink", "rmdir")}
+        call, second = calls[kind][is_directory] if kind in calls else kind, None
+        if name != ITSELF:
+            route = await self._route(inode, name)
+            second = await self._route(*target) if kind == "move" else None
+            # A program could not be run while the echo process had the real file open for writing.
+            if not is_edit or (kind == "close_write" and mode & 0o111):
+                if self._has_mounts(route) or (second and self._has_mounts(second)):
+                    return await self.send(Notice("attrib", target if second else notice.place, mode))
+                self._names[route[1:]] = 0 if kind == "create" else self._typed(moved, mode)
+                self._names |= {second[1:]: 0} if second else {}
+        elif (kind, inode) in self.reached or (kind, inode) == ("delete", ROOT_INODE):
+            return None
+        elif is_directory and is_edit:
+            route = await self._route(inode, b".")
+        else:
+            route = [self._hidden], _HIDDEN, self._hide(inode, mode)
+            # After rmdir(2) the kernel would refuse this inode for ever, and kv/ and secrets/ use it again.
+            call = "forget" if is_directory else call
+        self._call = call
+        try:
+            failure = await self._request((call, route, second, bool(self._names.get(route[1:]))))
+        finally:
+            self._call = ""
+        if failure:
+            raise OSError(failure, os.strerror(failure))
+        return None
+
+    def _typed(self, inode: int, mode: int) -> int:
+        """Notes an inode's type and returns it. For 0 it returns a new inode that belongs to no tree."""
+        kind = stat.S_IFMT(mode) if inode or stat.S_ISDIR(mode) else stat.S_IFREG
+        inode = inode or next(self._numbers)
+        self._types[inode] = kind
+        return inode
+
+    def _hide(self, inode: int, mode: int) -> bytes:
+        """Gives an inode a name in the hidden directory."""
+        self._names[_HIDDEN, b"%d" % inode] = self._typed(inode, mode)
+        return b"%d" % inode
+
+    async def _route(self, inode: int, name: bytes) -> echo.Route:
+        """Returns the way to a directory. It must be the true one, or the kernel would move the directory."""
+        (tree, ino), (top, top_ino) = self._inodes.locate(inode), self._inodes.root
+        if (source := tree.inotify) is not None and self._inodes.knows(inode):
+            if inode != ROOT_INODE and await source.entry(ino, ITSELF) is None:
+                return [self._hidden, self._hide(inode, stat.S_IFDIR)], inode, name
+            attr, path = await tree.getattr(ino), list(source.path_of(ino))
+            self._user = RawCaller(attr.uid, attr.gid, 0, 0)  # each user has other inodes in secrets/
+            if tree is not top:
+                return [tree.name.encode(), *path], inode, name
+            if path[: len(above := list(source.path_of(top_ino)))] == above:
+                return path[len(above) :], inode, name
+        return [self._hidden], _HIDDEN, name if name == b"." else b"%d" % next(self._numbers)
+
+    def _has_mounts(self, route: echo.Route) -> bool:
+        """Whether something is mounted at or below a name, which the kernel would detach if it is made up."""
+        path = os.path.join(self._mountpoint, *map(os.fsdecode, (*route[0], route[2])), "")
+        return any(f"{below}/".startswith(path) for below in mounts.mountpoints_below(self._mountpoint))
+
+    # --- requests ---
+
+    async def answer(self, request: RawRequest) -> bytes:
+        """Answers any request of the echo process."""
+        opcode, inode, call = request.opcode, request.inode, self._call
+        with suppress(errors.AspenError):
+            if call and opcode == _LOOKUP:
+                return await self._lookup(inode, request.arguments.partition(b"\0")[0])
+            if call and opcode in (_GETATTR, _SETATTR):
+                if opcode == _SETATTR:
+                    self.reached.add((call, inode))
+                return bytes(16) + self._packed(inode, await self._attr(inode))[_ATTR_AT:]
+            if (call, opcode) == ("close_write", _OPEN):
+                self.reached.add((call, inode))
+                return _OPEN_OUT
+            if (call, opcode) == ("mkdir", _MKDIR):  # the real one, which may be a working directory by now
+                with suppress(errors.NotFound):
+                    child, attr = await self._child(inode, request.arguments[8:].partition(b"\0")[0])
+                    if stat.S_ISDIR(attr.mode):
+                        return self._entry(child, attr)
+            if (call, opcode) in (("mkdir", _MKDIR), ("mknod", _MKNOD)):
+                child = self._typed(0, stat.S_IFDIR if opcode == _MKDIR else stat.S_IFREG)
+                return self._entry(child, await self._attr(child))
+            if call and opcode in _WITHOUT_RESULT:
+                return b""
+        raise FUSEError(ECHO_REFUSAL)
+
+    async def _lookup(self, parent: int, name: bytes) -> bytes:
+        if (inode := self._names.get((parent, name))) is None:
+            with suppress(errors.NotFound):
+                return self._entry(*await self._child(parent, name))
+        if not inode:
+            raise FUSEError(errno.ENOENT)
+        attr = await self._attr(inode)
+        if self._call == "forget" and parent == _HIDDEN:  # DELETE_SELF comes when the kernel drops the name
+            self._names[parent, name], attr = 0, attr._replace(nlink=0)
+        return self._entry(inode, attr)
+
+    async def _child(self, parent: int, name: bytes) -> tuple[int, Attr]:
+        tree, ino = self._inodes.locate(parent)
+        if tree is self._inodes.root_tree:
+            tree, attr = await self._inodes.walk(tree, ino, name)
+        else:
+            attr = await tree.lookup_by(ino, name, self._user)
+        return self._inodes.inode_of(tree, attr.ino), attr
+
+    async def _attr(self, inode: int) -> Attr:
+        """Returns the true attributes where there are any, since the kernel applies them for everybody."""
+        tree, ino = self._inodes.locate(inode)
+        try:
+            attr = await tree.getattr(ino)
+        except errors.AspenError:
+            if inode not in self._types:
+                raise
+            attr = Attr(ino, self._types[inode], *[0] * 9)
+        return attr._replace(nlink=attr.nlink or 1)
+
+    def _entry(self, inode: int, attr: Attr) -> bytes:
+        if inode >> INO_BITS:
+            self._inodes.remember(inode)
+        return self._packed(inode, attr)
+
+    def _packed(self, inode: int, attr: Attr) -> bytes:
+        _, attr = self._operations.fs.for_kernel(self._inodes.locate(inode)[0], inode, UNCACHED, attr)
+        return entry_out(self._operations.attributes(inode, UNCACHED, attr))

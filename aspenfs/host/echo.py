@@ -1,0 +1,186 @@
+"""The echo process: finds a mount's inotify watches, and makes the system calls that raise their events.
+
+The kernel raises an event only for a system call. These calls bear GID, by which the daemon passes them to
+code that has no way to the store (`fuse/echo.py`). They go through a detached copy of the mount, which does
+not keep the mount busy. See docs/dev/design/inotify.md. This module imports only the standard library.
+"""
+
+import ctypes
+import errno
+import marshal
+import os
+import re
+import select
+import signal
+import stat
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from typing import Final
+
+GID: Final = 0xFFFF_FFF0  # as in fuse/tap.c
+LENGTH_BYTES: Final = 4  # before each answer
+Route = tuple[Sequence[bytes], int, bytes]  # the names down to a directory, its inode, and a name in it
+
+_CAPABILITIES: Final = {"DAC_OVERRIDE": 1, "FOWNER": 3, "SETGID": 6, "SYS_PTRACE": 19, "SYS_ADMIN": 21}
+_OPEN_TREE, _MOUNT_SETATTR = 428, 442  # system calls of Linux 5.2 and 5.12
+_OPEN_TREE_CLONE = _MOUNT_ATTR_RDONLY = _PR_SET_PDEATHSIG = 1
+_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _MS_PRIVATE = -100, 0x100, 0x1000, 1 << 18
+_ONLY_MTIME: Final = (ctypes.c_long * 4)(0, (1 << 30) - 2, 0, (1 << 30) - 1)  # UTIME_OMIT, UTIME_NOW
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def obstacle() -> str | None:
+    """Returns what this process lacks in order to run an echo process, or None."""
+    if os.geteuid():
+        return "only root may mount with it"
+    held = int(_read("/proc/self/status").partition(b"\nCapEff:")[2].split()[0], 16)
+    if missing := [f"CAP_{name}" for name, bit in _CAPABILITIES.items() if not held >> bit & 1]:
+        return f"it needs {', '.join(missing)}"
+    with suppress(FileNotFoundError):
+        ranges = (map(int, line.split()) for line in _read("/proc/self/gid_map").splitlines())
+        if not any(first <= GID < first + count for first, _, count in ranges):
+            return f"this user namespace lacks the group {GID}"
+    _libc.syscall(_OPEN_TREE, -1, b"", 0)
+    return "it needs open_tree(2) of Linux 5.2" if ctypes.get_errno() in (errno.ENOSYS, errno.EPERM) else None
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+class _WatchSearch:
+    """Finds the inodes of a FUSE connection that any visible process watches."""
+
+    def __init__(self, device: int) -> None:
+        self._watch = re.compile(rb" ino:(\w+) sdev:%x " % device)
+        self._known: dict[tuple[int, int], set[int]] = {}  # by pid and CPU time: a sleeper adds no watch
+
+    def run(self) -> set[int]:
+        known, self._known = self._known, {}
+        for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+            try:
+                key = pid, time.clock_gettime_ns(~pid << 3 | 2)  # as clock_getcpuclockid(3) numbers it
+                self._known[key] = known[key] if key in known else self._of_process(pid)
+            except OSError:
+                continue  # it has ended
+        return set[int]().union(*self._known.values())
+
+    def _of_process(self, pid: int) -> set[int]:
+        found, directory = set[int](), os.open(f"/proc/{pid}/fd", os.O_RDONLY)
+        try:
+            for number in os.listdir(directory):
+                try:
+                    if os.readlink(number, dir_fd=directory) == "anon_inode:inotify":
+                        text = _read(f"/proc/{pid}/fdinfo/{number}")
+                        found.update(int(inode, 16) for inode in self._watch.findall(text))
+                except OSError:
+                    continue  # it was closed
+        finally:
+            os.close(directory)
+        return found
+
+
+class _MountCopy:
+    """A copy of the mount without the mounts inside it. It exists from its first use until the unmount."""
+
+    def __init__(self, mountpoint: bytes, device: int, hidden: bytes) -> None:
+        self._mountpoint, self._device, self._hidden = mountpoint, device, hidden
+        self._root: int | None = None
+
+    def close_if_unmounted(self, table: bytes) -> None:
+        if self._root is not None and not re.search(rb"(?m)^\d+ \d+ 0:%d " % self._device, table):
+            os.close(self._root)
+            self._root = None
+
+    def _open_root(self) -> int:
+        if self._root is None:
+            root = _checked(_libc.syscall(_OPEN_TREE, _AT_FDCWD, self._mountpoint, _OPEN_TREE_CLONE))
+            with ExitStack() as stack:
+                stack.callback(os.close, root)
+                if os.fstat(root).st_dev != os.makedev(0, self._device):
+                    raise OSError(errno.ENODEV, "another file system is at the mountpoint")
+                stack.pop_all()
+            wanted = (ctypes.c_uint64 * 4)(0, _MOUNT_ATTR_RDONLY, _MS_PRIVATE, 0)
+            _libc.syscall(_MOUNT_SETATTR, root, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(32))
+            self._root = root
+        return self._root
+
+    def _enter(self, stack: ExitStack, route: Route) -> int:
+        at = self._open_root()
+        for name in route[0]:  # one by one, so that no symbolic link leads out of the mount
+            at = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=at)
+            stack.callback(os.close, at)
+        found = os.fstat(at)
+        if (found.st_dev, found.st_ino) != (os.makedev(0, self._device), route[1]):
+            raise OSError(errno.ESTALE, "the directory has been moved")
+        return at
+
+    def perform(self, call: str, route: Route, target: Route | None, is_made_up: bool) -> int:
+        """Makes a call on the name of `route`. Returns 0 or an errno."""
+        try:
+            with ExitStack() as stack:
+                # Only a daemon that recognises this thread shows the hidden directory.
+                os.close(os.open(self._hidden, os.O_PATH | os.O_NOFOLLOW, dir_fd=self._open_root()))
+                at, name = self._enter(stack, route), route[2]
+                if is_made_up:  # this makes the kernel look the name up, whatever it has cached
+                    with suppress(FileExistsError):
+                        os.mknod(name, dir_fd=at)
+                if target is not None:
+                    os.rename(name, target[2], src_dir_fd=at, dst_dir_fd=self._enter(stack, target))
+                else:
+                    _call(stack, call, at, name)
+        except OSError as error:
+            return error.errno or errno.EIO
+        return 0
+
+
+def _call(stack: ExitStack, call: str, at: int, name: bytes) -> None:
+    match call:
+        case "mknod" | "mkdir" | "unlink" | "rmdir":
+            getattr(os, call)(name, dir_fd=at)
+        case "forget":
+            with suppress(FileNotFoundError):
+                os.lstat(name, dir_fd=at)
+        case "attrib":
+            os.utime(name, dir_fd=at, follow_symlinks=False)
+        case "modify":
+            _checked(_libc.utimensat(at, name, _ONLY_MTIME, _AT_SYMLINK_NOFOLLOW))
+        case "close_write":
+            stack.callback(os.close, file := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=at))
+            if stat.S_ISREG(os.fstat(file).st_mode):  # a device may have taken its place
+                os.close(os.open(f"/proc/self/fd/{file}", os.O_WRONLY | os.O_NONBLOCK))
+
+
+def main() -> None:
+    """Answers the daemon's requests, one at a time: None for a search, or the arguments of `perform`."""
+    daemon, mountpoint, device, hidden = sys.argv[1:]
+    _checked(_libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL))
+    if os.getppid() != int(daemon):
+        return
+    copy = _MountCopy(os.fsencode(mountpoint), int(device), hidden.encode())
+    search = _WatchSearch(int(device))
+    # In a thread of its own, because a change of the group cancels a thread's PR_SET_PDEATHSIG.
+    caller = ThreadPoolExecutor(1, initializer=_libc.setfsgid, initargs=(ctypes.c_uint(GID),))
+    with open("/proc/self/mountinfo", "rb", buffering=0) as table, suppress(EOFError, ConnectionError):
+        while True:
+            if select.select([0], [], [table])[2]:
+                table.seek(0)
+                copy.close_if_unmounted(table.read())
+                continue
+            if (request := marshal.load(sys.stdin.buffer)) is None:
+                began_s = time.thread_time()
+                answer = marshal.dumps((search.run(), time.thread_time() - began_s))
+            else:
+                answer = marshal.dumps(caller.submit(copy.perform, *request).result())
+            sys.stdout.buffer.write(len(answer).to_bytes(LENGTH_BYTES) + answer)
+            sys.stdout.buffer.flush()

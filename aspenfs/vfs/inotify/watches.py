@@ -1,0 +1,257 @@
+"""Keeps what each watched inode shows, and turns changes into notices. Inode numbers are the kernel's."""
+
+import stat
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from itertools import chain
+from typing import Final, Literal, NamedTuple
+
+from aspenfs import errors
+from aspenfs.state_machine.types import Event
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place
+from aspenfs.vfs.tree import Tree
+
+Kind = Literal["create", "delete", "move", "attrib", "modify", "close_write"]
+NOWHERE: Final[Place] = 0, b"unknown"  # the end of a move that no watcher sees
+_UNMERGED_MAX: Final = 256  # notices of names; of more, only the last one for each name is sent
+
+
+class Notice(NamedTuple):
+    """An event to raise. A move goes from `place` to `target`; `inode` is the moved one, if it is known."""
+
+    kind: Kind
+    place: Place
+    mode: int
+    target: Place = NOWHERE
+    inode: int = 0
+
+
+class Batch(NamedTuple):
+    """The events of one revision. `is_own` means that the kernel or a client of this mount made them."""
+
+    revision: int
+    events: Sequence[Event]
+    is_own: bool
+
+
+class Watches:
+    """The watched inodes of one tree.
+
+    `update` fills `notices`. Call `record` when they are sent, so that a successor repeats those that were
+    not. `unclosed` has the places that still need a CLOSE_WRITE, each with the time of its last change.
+    """
+
+    def __init__(
+        self, inodes: MountInodes, tree: Tree, source: ChangeSource, step: Callable[[], Awaitable[None]]
+    ) -> None:
+        self.tree, self.source, self._inodes, self._step = tree, source, inodes, step
+        self.notices = deque[Notice]()
+        self.unclosed: dict[Place, float] = inodes.table(f"{tree.name} unclosed")
+        self._recorded: dict[Place, Entry] = inodes.table(f"{tree.name} watched", Entry._make)
+        self._shown: dict[int, dict[bytes, Entry]] = {}
+        self._links: dict[int, set[Place]] = {}  # the watched names of each file
+        self._unrecorded: set[Place] = set()
+        self._doubted: set[int] = set()  # inodes to compare
+        self._watched: Set[int] = set()
+        self._edits: dict[Place, set[Kind]] = {}  # since the last update
+        self._has_removals = False
+        for place, entry in self._recorded.items():
+            self._keep(place, entry)
+        self._unrecorded.clear()
+
+    def ino(self, inode: int) -> int:
+        return self._inodes.locate(inode)[1]
+
+    def _place(self, ino: int, name: bytes) -> Place:
+        return (self._inodes.inode_of(self.tree, ino), name) if ino else NOWHERE
+
+    async def update(
+        self, watched: Set[int], batches: Sequence[Batch], by_clients: Set[Place], *, has_gap: bool
+    ) -> None:
+        """Works out the notices of names for `batches`, which must be older than the search for `watched`.
+        `by_clients` are names that the kernel has not changed itself. `has_gap` means that batches are lost.
+        """
+        self._watched = watched
+        for inode in self._shown.keys() - watched:
+            for name in list(self._shown[inode]):
+                self._keep((inode, name), None)
+            del self._shown[inode]
+        self._doubted &= watched
+        if not watched:
+            return
+        keyspaces = {event.key[:2] for batch in batches for event in batch.events}
+        new = watched - self._shown.keys()
+        for inode in watched:
+            if has_gap or self.source.depends_on(self.ino(inode), keyspaces):
+                self._doubted.add(inode)
+        for inode in new:
+            await self._begin(inode, batches, has_gap=has_gap)
+        inos = set(map(self.ino, watched))
+        for count, (revision, events, is_own) in enumerate(batches, 1):
+            changes = [one for event in events for one in self.source.changes(revision, event, inos)]
+            is_own = is_own and not any(self._place(*one[:2]) in by_clients for one in changes)
+            self._apply(list(dict.fromkeys(changes)), is_own=is_own)
+            if not count % PAGE_NAMES:
+                await self._step()
+        await self._compare()
+        if len(self.notices) > _UNMERGED_MAX:
+            last = {place: at for at, one in enumerate(self.notices) for place in (one.place, one.target)}
+            kept = set(last.values())
+            self.notices = deque(one for at, one in enumerate(self.notices) if at in kept)
+
+    async def finish(self, edited: Iterable[tuple[int, bool]], now_s: float) -> None:
+        """Adds the notices for contents, attributes and removed inodes, after `update`. `edited` are the
+        tree's inodes that clients have changed, each with whether its content has.
+        """
+        for ino, is_written in edited:
+            for place in ((ino, ITSELF), *self.source.places_of(ino)):
+                self._edit(self._place(*place), {"modify", "close_write"} if is_written else {"attrib"})
+        edits, self._edits = self._edits, {}
+        for place in sorted(edits, key=lambda place: place[1] == ITSELF):
+            if (entry := self._shown.get(place[0], {}).get(place[1])) is not None:
+                kinds: set[Kind] = edits[place] if stat.S_ISREG(entry.mode) else {"attrib"}
+                self.notices += (Notice(kind, place, entry.mode) for kind in sorted(kinds - {"close_write"}))
+                if "close_write" in kinds:
+                    self.unclosed[place] = now_s
+        for place in [place for place in self.unclosed if place[0] not in self._watched]:
+            del self.unclosed[place]
+        has_removals, self._has_removals = self._has_removals, False
+        for count, inode in enumerate(self._watched - self._doubted if has_removals else (), 1):
+            entry = self._shown.get(inode, {}).get(ITSELF)
+            if entry is not None and await self.source.entry(self.ino(inode), ITSELF) is None:
+                self.notices.append(Notice("delete", (inode, ITSELF), entry.mode))
+                self._keep((inode, ITSELF), None)
+            if not count % PAGE_NAMES:
+                await self._step()
+
+    def record(self) -> None:
+        while self._unrecorded:
+            inode, name = place = self._unrecorded.pop()
+            if (entry := self._shown.get(inode, {}).get(name)) is None:
+                self._recorded.pop(place, None)
+            else:
+                self._recorded[place] = entry
+
+    # --- comparing ---
+
+    async def _read(self, inode: int) -> dict[bytes, Entry] | None:
+        """Returns what an inode shows now, or None while that is hidden, as by a policy or the seal."""
+        ino, source = self.ino(inode), self.source
+        try:
+            await self._step()
+            if (itself := await source.entry(ino, ITSELF)) is None:
+                return {}
+            found = {ITSELF: itself}
+            if stat.S_ISDIR(itself.mode):
+                async for names in source.names(ino):
+                    found |= {name: entry for name in names if (entry := await source.entry(ino, name))}
+                    await self._step()
+        except errors.AccessDenied:
+            self._doubted.discard(inode)  # until the policies change
+            return None
+        except errors.AspenError:
+            return None
+        return found
+
+    async def _begin(self, inode: int, batches: Sequence[Batch], *, has_gap: bool) -> None:
+        """Sets the state of a newly found watch, which may be older than the batches."""
+        ino, entries = self.ino(inode), await self._read(inode)
+        if not entries:
+            self._doubted.add(inode)
+            entries = {ITSELF: Entry(0, stat.S_IFDIR if self.source.is_directory(ino) else stat.S_IFREG)}
+        elif inode in self._doubted:
+            entries = self.source.before(chain.from_iterable(one.events for one in batches), ino, entries)
+        for name, entry in entries.items():
+            self._keep((inode, name), entry)
+            if has_gap:
+                self._edit((inode, name), {"modify", "close_write"})
+
+    async def _compare(self) -> None:
+        changes: list[Change] = []
+        for inode in list(self._doubted):
+            if (now := await self._read(inode)) is not None:
+                self._doubted.discard(inode)
+                ino, old = self.ino(inode), self._shown[inode]
+                names = (name for name in old | now if old.get(name) != now.get(name))
+                changes += (Change(ino, name, old.get(name), now.get(name)) for name in names)
+        self._apply(changes, is_own=False)
+
+    # --- changes ---
+
+    def _apply(self, changes: Sequence[Change], *, is_own: bool) -> None:
+        """Handles changes that happened at once. The kernel has raised the events of its own."""
+        key = self.source.rename_key
+        left = {key(one.old): one for one in changes if one.name and one.old and not _stays(one.old, one.new)}
+        left.pop(None, None)
+        sources, targets = set[Change](), set[Change]()
+        for one in changes if left else ():
+            if one.name and one.new and left.get(key(one.new), one) is not one:
+                sources.add(source := left.pop(key(one.new)))
+                targets.add(one)
+                self._move(source, one, is_own=is_own)
+        for one in changes:
+            place, old, new = self._place(*one[:2]), None if one in sources else one.old, one.new
+            self._has_removals |= not is_own and one.old is not None and not _stays(one.old, new)
+            if new is not None or one.name:  # `finish` handles a removed inode
+                for each in self._watched_places(place):
+                    self._keep(each, new)
+            if one in targets:
+                continue
+            if is_own:  # a key's draft is stored after the kernel's MODIFY
+                if self.tree.has_keys and new and new.content != (old.content if old else ()):
+                    self._edit(place, {"modify"})
+            elif old and new and (_stays(old, new) or not one.name):
+                self._edit(place, _differences(old, new))
+            elif one.name and place[0] in self._watched:
+                self._replace(place, old, new)
+
+    def _move(self, source: Change, target: Change, *, is_own: bool) -> None:
+        old, new, entry = self._place(*source[:2]), self._place(*target[:2]), target.new
+        assert entry is not None
+        assert source.old is not None
+        inode = self._inodes.inode_of(self.tree, entry.number) if self.source.has_links else 0
+        if not is_own and not self._watched.isdisjoint((old[0], new[0], inode)):
+            self.notices.append(Notice("move", old, entry.mode, new, inode))
+        self._edit(new, self._edits.pop(old, set()))
+        if self.unclosed.pop(old, None) is not None or source.old.content != entry.content:
+            self._edit(new, {"close_write"})
+
+    def _replace(self, place: Place, old: Entry | None, new: Entry | None) -> None:
+        if old and new and not (stat.S_ISDIR(old.mode) or stat.S_ISDIR(new.mode)):
+            self.notices.append(Notice("move", NOWHERE, new.mode, place))
+        else:
+            self.notices += [Notice("delete", place, old.mode)] if old else []
+            self.notices += [Notice("create", place, new.mode)] if new else []
+        if new and stat.S_ISREG(new.mode):
+            self._edit(place, {"modify", "close_write"})
+
+    def _edit(self, place: Place, kinds: set[Kind]) -> None:
+        for each in self._watched_places(place) if kinds else ():
+            self._edits.setdefault(each, set()).update(kinds)
+
+    def _watched_places(self, place: Place) -> list[Place]:
+        links = self._links.get(self.ino(place[0]), ()) if place[1] == ITSELF else ()
+        return [place, *links] if place[0] in self._watched else [*links]
+
+    def _keep(self, place: Place, entry: Entry | None) -> None:
+        inode, name = place
+        shown, is_link = self._shown.setdefault(inode, {}), self.source.has_links and name != ITSELF
+        if (old := shown.pop(name, None)) and is_link:
+            self._links[old.number].discard(place)
+            if not self._links[old.number]:
+                del self._links[old.number]
+        if entry is not None:
+            shown[name] = entry
+            if is_link:
+                self._links.setdefault(entry.number, set()).add(place)
+        self._unrecorded.add(place)
+
+
+def _stays(old: Entry, new: Entry | None) -> bool:
+    return new is not None and old.number == new.number and not stat.S_IFMT(old.mode ^ new.mode)
+
+
+def _differences(old: Entry, new: Entry) -> set[Kind]:
+    kinds: set[Kind] = {"modify", "close_write"} if old.content != new.content else set()
+    return kinds | {"attrib"} if (old.mode, old.attributes) != (new.mode, new.attributes) else kinds

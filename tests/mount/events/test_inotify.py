@@ -1,0 +1,140 @@
+"""With `-o inotify`, watchers get the changes that were not made through their own mount."""
+
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from aspenfs.host import echo
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.watching import Watcher
+from tests.support.waiting import wait_for
+
+SMALL_LOG = True
+NOBODY = 65534
+numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    """The second node has the option. The others are a majority without it."""
+    with Cluster(3) as cluster:
+        cluster[2].options = "inotify"
+        yield cluster.start()
+
+
+class Folder:
+    """A new directory, in which a user on the second node watches d/ while the first node changes it."""
+
+    def __init__(self, nodes, tree, script=":"):
+        self.there, self.here, self.path = nodes[1], nodes[2], f"{tree}/t{next(numbers)}"
+        self.there.sh(f"umask 022; mkdir -p {self.path}/d; cd {self.path}; {script}")
+        self.top = self.here.mountpoint / self.path
+        self.watcher = Watcher(self.top, "d", uid=NOBODY)
+
+    def change(self, script, *wanted):
+        """Runs a script, and returns its events. Those of a later file show that no more will come."""
+        mark = f"d/mark{next(numbers)}"
+        self.there.sh(f"set -e; umask 022; cd {self.path}; {script}; echo > {mark}")
+        return [one for one in self.watcher.until(*wanted, f"CLOSE_WRITE {mark}") if "/mark" not in one]
+
+
+@pytest.fixture(params=["kv", "files"])
+def folder(request, nodes):
+    nodes.extend()
+    made = Folder(nodes, request.param, "echo old > d/a; mkdir d/sub other; echo 1 > d/sub/b")
+    with made.watcher:
+        made.change(":")
+        yield made
+    assert "Traceback" not in made.here.new_log()
+
+
+def test_a_directory_reports_new_changed_renamed_and_removed_names(folder):
+    for script, *wanted in [
+        ("echo 1 > d/new", "CREATE d/new", "MODIFY d/new", "CLOSE_WRITE d/new"),
+        ("echo new > d/a", "MODIFY d/a", "CLOSE_WRITE d/a"),
+        ("chmod 755 d/a", "ATTRIB d/a"),
+        ("echo more >> d/a", "MODIFY d/a", "CLOSE_WRITE d/a"),
+        ("mv d/new d/a", "MOVED_FROM d/new", "MOVED_TO d/a"),
+        ("mv d/a other/a", "MOVED_FROM d/a"),
+        ("mv other/a d/c", "MOVED_TO d/c"),
+        ("ln -s c d/link", "CREATE d/link"),
+        ("rm d/c", "DELETE d/c"),
+        ("mkdir d/e", "CREATE d/e/"),
+        ("rmdir d/e", "DELETE d/e/"),
+    ]:
+        assert set(folder.change(script, *wanted)) >= set(wanted)
+    assert folder.change("echo 2 > d/sub/c; echo 2 > other/c") == []
+    assert sorted(name for name in os.listdir(folder.top / "d") if "mark" not in name) == ["link", "sub"]
+
+
+def test_a_file_and_a_directory_report_their_own_changes_and_their_end(folder):
+    folder.watcher.add("d/sub/b")
+    folder.change("echo longer > d/sub/b", "MODIFY [d/sub/b]", "CLOSE_WRITE [d/sub/b]")
+    assert (folder.top / "d/sub/b").read_text() == "longer\n"
+    folder.watcher.add("d/sub", "other")
+    folder.change("chmod 775 other", "ATTRIB [other]")
+    folder.change("rm -r d/sub", "DELETE d/sub/b", "DELETE_SELF [d/sub/b]", "DELETE_SELF [d/sub]")
+    folder.change("mkdir d/sub", "CREATE d/sub/")
+    (folder.top / "d/sub/again").write_text("it is usable")
+    if folder.path.startswith("files"):
+        folder.change("mv other d/moved", "MOVE_SELF [other]", "MOVED_TO d/moved/")
+        folder.change("ln d/a d/moved/twin; echo 1 > d/a", "CLOSE_WRITE other/twin")
+    else:
+        folder.change("mv other d/moved", "DELETE_SELF [other]", "CREATE d/moved/")
+
+
+def test_close_write_waits_for_the_writer(folder):
+    with open(folder.there.mountpoint / folder.path / "d/a", "wb", buffering=0) as file:
+        file.write(b"one half")
+        os.fsync(file.fileno())
+        assert "CLOSE_WRITE d/a" not in folder.change(":", "MODIFY d/a") + folder.change(":")
+    folder.watcher.until("CLOSE_WRITE d/a")
+
+
+def test_a_local_change_is_reported_once_and_its_file_is_followed(folder):
+    (folder.top / "d/local").write_text("1")
+    events = folder.change(":", "CLOSE_WRITE d/local")
+    assert (events.count("CREATE d/local"), events.count("CLOSE_WRITE d/local")) == (1, 1)
+    folder.change("echo 2 > d/local", "CLOSE_WRITE d/local")
+
+
+def test_changes_during_a_takeover_are_reported(nodes):
+    keys, files = (Folder(nodes, tree, "echo 1 | tee d/a d/b d/same") for tree in ("kv", "files"))
+    with keys.watcher, files.watcher:
+        for folder in (keys, files, keys):
+            folder.change(":")
+        os.kill(nodes[2].pid, signal.SIGSTOP)
+        try:
+            for folder in (keys, files):
+                nodes[1].sh(f"cd {folder.path}/d; echo 2 > a; rm b; echo 3 > c")
+        finally:
+            nodes[2].crash()
+        for folder in (keys, files):
+            assert "MODIFY d/same" not in folder.change(":", "CLOSE_WRITE d/a", "DELETE d/b", "CREATE d/c")
+
+
+def test_a_daemon_without_the_option_changes_nothing_for_an_echo_process(nodes):
+    (key := nodes[1].mountpoint / "kv/kept").write_text("1")
+    script = f"import os; os.setegid({echo.GID}); os.unlink('{key}')"
+    assert b"Errno 12" in subprocess.run([sys.executable, "-Sc", script], capture_output=True).stderr
+    assert key.read_text() == "1"
+
+
+def test_a_single_node_reports_commands_stores_nothing_for_it_and_unmounts():
+    with Cluster(1, options="inotify") as cluster, Watcher(cluster.start()[1].mountpoint, "kv") as watcher:
+        node = cluster[1]
+        node.aspen("kv", "put", "a", "1")
+        watcher.until("CREATE kv/a", "CLOSE_WRITE kv/a")
+        assert os.getxattr(node.mountpoint / "kv/a", "user.aspen.version") == b"1"
+        children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
+        (child,) = (one for one in children if "host.echo" in Path(f"/proc/{one}/cmdline").read_text())
+        os.kill(int(child), signal.SIGKILL)
+        node.aspen("kv", "put", "implicit/b", "1")
+        watcher.until("CREATE kv/implicit/")
+        subprocess.run(["umount", node.mountpoint], check=True)
+        assert wait_for(node.has_ended)
