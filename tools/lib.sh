@@ -28,6 +28,7 @@ DEBIAN_DEV=(
     "curl           command -v curl"
     "openssh-client command -v ssh-keygen"
     "procps         command -v pgrep"
+    "libsystemd-shared ls /usr/lib/*/systemd/libsystemd-shared-*.so"
     "etcd-client    command -v etcdctl"
     "nodejs         command -v node"
     "vim            command -v vim"

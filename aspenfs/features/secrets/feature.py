@@ -23,6 +23,7 @@ def _make(resources: Resources) -> SecretsTree:
     from aspenfs.access.core.router import AccessCore
     from aspenfs.features.secrets.core.engines import ENGINES
     from aspenfs.features.secrets.tree.kv import KvSecretsView
+    from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
     from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
     from aspenfs.features.secrets.tree.pki import PkiView
     from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
@@ -41,6 +42,8 @@ def _make(resources: Resources) -> SecretsTree:
         ("", "keys"): PlainKeysView,
         (".versions", "kv"): VersionsView,
         (".metadata", "kv"): MetadataView,
+        (".env", "kv"): EnvironmentView,
+        (".env", "kv-v1"): EnvironmentView,
     }
     return SecretsTree(core, areas, resources.usage, resources.mount.table)
 

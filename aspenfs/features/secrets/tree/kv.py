@@ -44,13 +44,13 @@ _NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surroga
 class KvSecretsView(EngineView, WrittenView):
     """Shows one KV mount, of version 1 or 2, as a directory tree with a file for each secret."""
 
-    def __init__(self, place: ViewContext) -> None:
+    def __init__(self, place: ViewContext, *, shows_fields: bool = True) -> None:
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
         self._mount, self._versions = place.mount, place.engine.versions
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._empty = place.empty_directories  # that were made here and have nothing in them yet
         self._is_client = place.is_client
-        self._writers = place.writers
+        self._writers, self._shows_fields = place.writers, shows_fields
 
     def _data(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
@@ -63,7 +63,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     # --- requests ---
 
-    async def _read(self, who: Authorizer, secret: str, version: int = 0) -> tuple[SecretValue, int]:
+    async def read(self, who: Authorizer, secret: str, version: int = 0) -> tuple[SecretValue, int]:
         """Returns the value and the number of a version, by default the newest. Raises NotFound if it is
         missing or deleted.
         """
@@ -105,6 +105,10 @@ class KvSecretsView(EngineView, WrittenView):
         metadata = await self._versions.metadata(secret)
         return metadata.current if metadata is not None else 0
 
+    async def if_older(self, secret: str, version: int) -> int:
+        """Returns `version` for `read`, or 0 if it is the newest, since a policy may forbid the parameter."""
+        return version if self._is_versioned and version != await self.newest(secret) else 0
+
     # --- looking ---
 
     def _has_below(self, path: str) -> bool:
@@ -119,7 +123,11 @@ class KvSecretsView(EngineView, WrittenView):
             secret, name, fields = field
             if not who.may(SecretsOperation.READ, self._data(secret)):
                 raise who.hide(self._data(secret))
-            return directory(listed=True) if not name else ViewStat(stat.S_IFREG | 0o400, len(fields[name]))
+            if not name:
+                return directory(listed=True)
+            metadata = await self._versions.metadata(secret)
+            newest = metadata.versions.get(metadata.current) if metadata is not None else None
+            return ViewStat(stat.S_IFREG | 0o400, len(fields[name]), newest.created_ns if newest else 0)
         if path in self._empty or self._has_below(path):
             if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
                 raise who.hide(self._data(path))
@@ -147,6 +155,8 @@ class KvSecretsView(EngineView, WrittenView):
 
         Returns None for any other path, and if real secrets exist below a.d/.
         """
+        if not self._shows_fields:
+            return None
         secret, mark, name = (
             path.rpartition(FIELDS_END + "/")
             if not path.endswith(FIELDS_END)
@@ -206,7 +216,7 @@ class KvSecretsView(EngineView, WrittenView):
         if not reads or is_new:
             await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
         else:
-            value, number = await self._read(who, secret)
+            value, number = await self.read(who, secret)
             if not writes:
                 return VersionFile(value.content, number)
             if not flags & os.O_TRUNC:
@@ -218,7 +228,7 @@ class KvSecretsView(EngineView, WrittenView):
         return Writing(self._mount, secret, identity.uid, identity.pid or 0, SECRET_BYTES_MAX, *versions)
 
     async def _open_field(self, who: Authorizer, secret: str, name: str, version: int = 0) -> VersionFile:
-        value, number = await self._read(who, secret, version)
+        value, number = await self.read(who, secret, version)
         files = _files_of(value)
         if name not in files:
             raise errors.NotFound(name)
@@ -227,11 +237,10 @@ class KvSecretsView(EngineView, WrittenView):
     async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
         field = await self._field(path)
         secret = secret_of(path) if field is None else field[0]
-        if not self._is_versioned or version == await self.newest(secret):
-            version = 0  # a policy may forbid the parameter
+        version = await self.if_older(secret, version)
         if field is not None:
             return (await self._open_field(who, secret, field[1], version)).content
-        return (await self._read(who, secret, version))[0].content
+        return (await self.read(who, secret, version))[0].content
 
     async def _changeable(self, path: str) -> str:
         """Returns the secret that a file stands for. Raises if `path` is a directory or a field."""
@@ -295,7 +304,7 @@ class KvSecretsView(EngineView, WrittenView):
         if self._has_below(path) or self._has_below(new_path):
             raise errors.NotSupported("directories of secrets cannot be renamed")
         who.require(SecretsOperation.DELETE, self._data(secret))
-        value, _ = await self._read(who, secret)
+        value, _ = await self.read(who, secret)
         if target != secret:
             await self.write(who, target, value, None)
             await who.request(SecretsOperation.DELETE, self._data(secret))

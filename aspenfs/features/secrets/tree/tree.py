@@ -3,6 +3,7 @@
     secrets/<mount>/…              the files of a mounted engine
     secrets/.versions/<mount>/…    older versions of KV secrets
     secrets/.metadata/<mount>/…    their settings and history
+    secrets/.env/<mount>/…         their fields as KEY=value lines
     secrets/sys/…                  the seal status of this node
 
 The kernel caches no content and no names, and attributes only briefly. Each open(2) checks the policies of
@@ -149,7 +150,8 @@ class SecretsTree(Tree):
             return known
         opened = self.core.opened()
         beside, _, rest = path.partition("/")
-        beside, rest = (beside, rest) if beside in self._groups else ("", path)
+        await opened.mounts.table()
+        beside, rest = (beside, rest) if beside in self._groups and not self._is_taken(beside) else ("", path)
         found = await opened.mounts.find(rest)
         if found is None or (beside, kind_of(found[0])) not in self._makes:
             raise errors.NotFound(path)
@@ -172,6 +174,11 @@ class SecretsTree(Tree):
             self._areas[key] = area
         return self._routes.keep(path, (area, below), revision)
 
+    def _is_taken(self, group: str) -> bool:
+        """Whether an engine is mounted at or below .env/. It keeps that name, as in release 0.3.0."""
+        known = self.core.opened().mounts.known
+        return group == ".env" and any(mount.path.partition("/")[0] == group for mount in known)
+
     def _is_above_mounts(self, path: str) -> bool:
         """Whether `path` is a parent directory of a mount, such as secrets/team for the mount team/kv."""
         return any(name.startswith(f"{path}/") for name in self._mounts())
@@ -183,6 +190,7 @@ class SecretsTree(Tree):
         return [
             f"{beside}/{mount.path}" if beside else mount.path
             for beside, kind in self._makes
+            if not self._is_taken(beside)
             for mount in known
             if kind_of(mount) == kind
         ]

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 
 from aspenfs import errors
 from aspenfs.features.secrets.tree.kv import KvSecretsView
+from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
 from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
 from aspenfs.features.secrets.tree.pki import PkiView
 from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
@@ -29,6 +30,8 @@ AREAS = {
     ("", "kv-v1"): KvSecretsView,
     (".versions", "kv"): VersionsView,
     (".metadata", "kv"): MetadataView,
+    (".env", "kv"): EnvironmentView,
+    (".env", "kv-v1"): EnvironmentView,
 }
 REPLACE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 
