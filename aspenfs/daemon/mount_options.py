@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Self, get_args
 
 from aspenfs import errors
+from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
 from aspenfs.features.options import absolute_path, address, check_tls
 from aspenfs.host.paths import StateDirectory, client_directory, state_directory
@@ -35,9 +36,19 @@ _OPTION = re.compile(r'(?:[^,"]|"[^"]*"?)+')
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
 PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
+OUTAGE_S_MIN, OUTAGE_S_MAX = 5, 365 * 86_400  # it takes up to 4 s to tell an outage from an election
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
 _OF_FEATURES = {option.name: option for record in records() for option in record.options}
-REMEMBERED = ("metrics", "http", "http_cert", "http_key", "upload", "cache_bytes", *_OF_FEATURES)
+REMEMBERED = (
+    "metrics",
+    "http",
+    "http_cert",
+    "http_key",
+    "upload",
+    "cache_bytes",
+    "outage_reads",
+    *_OF_FEATURES,
+)
 _WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
 _FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "inotify", "listen", "advertise"})
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
@@ -76,6 +87,7 @@ class MountOptions(_FeatureFields):
     gid: int | None = None
     umask: int | None = None  # mode bits that are hidden from every file
     consistency: Consistency = "open"
+    outage_reads: float | None = None  # seconds for which reads go on without a majority
     attr_timeout_s: float | None = None  # None: each tree's own
     entry_timeout_s: float | None = None
     spin_us: int | None = None  # how long to poll before sleeping; None: the daemon's own
@@ -192,6 +204,8 @@ def parse_mount(
             **given,
         }
         check_tls("http", values, "other hosts would send their tokens in clear")
+        if values.get("outage_reads") and values.get("consistency") == "stale":
+            raise errors.InvalidArgument("option outage_reads cannot limit consistency=stale: give only one")
         for option in _OF_FEATURES.values():
             option.check(values)
         if values.get("inotify") and values.get("read_only"):
@@ -409,6 +423,12 @@ def _pause_seconds(key: str, text: str) -> float:
     )
 
 
+def _outage_seconds(key: str, text: str) -> float:
+    if OUTAGE_S_MIN <= (seconds := parse_duration_s(text) or 0) <= OUTAGE_S_MAX:
+        return seconds
+    raise errors.InvalidArgument(f"option {key} is a duration like 90s or 12h, from 5s to 365d; not {text!r}")
+
+
 def _microseconds(key: str, text: str) -> int:
     if re.fullmatch(r"\d{1,9}", text) and int(text) <= SPIN_US_MAX:
         return int(text)
@@ -511,6 +531,7 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "gid": ("gid", _group),
     "umask": ("umask", _mode_mask),
     "consistency": ("consistency", _choice(get_args(Consistency))),
+    "outage_reads": ("outage_reads", _outage_seconds),
     "attr_timeout": ("attr_timeout_s", _seconds),
     "entry_timeout": ("entry_timeout_s", _seconds),
     "pause_max": ("pause_max_s", _pause_seconds),

@@ -39,6 +39,7 @@ from aspenfs.daemon.cluster_parts import ClusterParts
 from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.open_writers import OpenWriters
+from aspenfs.daemon.outage_reads import OUTAGE_TABLE, OutageReads
 from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
@@ -160,9 +161,24 @@ class Node:
         self.events = RecentEvents(cluster.view, cluster.summary, clock.time_ns)
         self.losses = LostChanges(volume, self.tasks, directory.path, self.events.note)
 
+        self.outage = outage = (
+            OutageReads(options.outage_reads, store, clock, table, peers.connected, cluster.is_removal_final)
+            if options.outage_reads
+            else None
+        )
+        if outage is None:
+            table(OUTAGE_TABLE).clear()  # it would be outdated for a successor that has the option again
+        elif takeover is not None and takeover.follows_crash:
+            outage.follow_crash()
         self.notifier = notifier = Notifier(invalidate_inodes=tap.drop_inodes)
         coherence = Coherence(
-            store, options.consistency, notifier, pause, has_network=cluster.has_network, table=table
+            store,
+            options.consistency,
+            notifier,
+            pause,
+            has_network=cluster.has_network,
+            table=table,
+            outage=outage,
         )
         self.overrides = AttributeOverrides(**options.overrides)
         self.stop = trio.Event()
@@ -235,6 +251,9 @@ class Node:
         self._value_failures = filesystem.values.failures
         status.warnings.append(self._value_failures.warnings)
         status.series.append(trees.series)
+        if outage is not None:
+            status.figures.append(outage.figures)
+            status.warnings.append(outage.warnings)
         if takeover is not None:
             status.figures.append(takeover.figures)
             status.warnings.append(takeover.warnings)
@@ -279,6 +298,8 @@ class Node:
                 is_new = await self._ensure_formatted()
                 await self._decide_acl(is_new=is_new)
                 is_behind = not await self._catch_up()
+                if self.outage is not None:
+                    nursery.start_soon(self.outage.run)
                 self.store.observe(self.filesystem.observe, self.filesystem.keyspaces)
                 self.losses.begin()
                 if takeover is not None and takeover.is_successor:
@@ -369,7 +390,8 @@ class Node:
             if self.takeover.follows_crash:
                 await self.store.txn([], [])  # a node's proposals are decided in their order
                 await self.store.barrier()
-            else:  # the state is as it was left, and calls wait for their own barriers
+            elif self.outage is None or not self.outage.serves_copy:
+                # The state is as it was left, and calls wait for their own barriers.
                 with trio.move_on_after(_CATCH_UP_S):
                     await self.store.barrier()
         except TRANSIENT_ERRORS as error:

@@ -48,6 +48,21 @@ class LinearizableReads(Protocol):
         """
 
 
+class Outage(Protocol):
+    """The state of the mount option `outage_reads`."""
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether this node has lost the majority, and has passed no barrier since."""
+
+    @property
+    def serves_copy(self) -> bool:
+        """Whether reads are answered without a barrier now."""
+
+    async def wait(self, barrier: Awaitable[object]) -> None:
+        """Waits for `barrier`, or cancels it when `serves_copy` becomes true."""
+
+
 class KernelCache(Protocol):
     """Invalidates the kernel's caches. Invalidations are queued; only `write_back` waits."""
 
@@ -150,12 +165,14 @@ class Coherence:
         *,
         has_network: bool = False,
         table: Tables = plain_table,
+        outage: Outage | None = None,
     ) -> None:
         """`pause` sleeps for about as long as one invalidation takes. `has_network` means that other nodes
         can join this one while it is mounted. `table` returns tables of the ledger.
         """
         self.store, self.mode, self._pause = store or SingleNodeReads(), mode, pause
         self.has_network, self._has_writing_clients = has_network, False
+        self.outage = outage
         self.kernel: KernelCache = kernel or NoKernel()
         self._facts = facts = table("coherence")
         # A successor starts as alone while the kernel may have long timeouts, and so notices the others.
@@ -230,28 +247,53 @@ class Coherence:
         if self.mode != STALE:
             await self.store.barrier()
 
+    async def before_change(self) -> None:
+        """Waits for a barrier during an outage, in which the lookups before a change have passed none."""
+        if self.outage is not None and self.outage.has_begun:
+            await self.barrier()
+
+    @property
+    def reads_wait(self) -> bool:
+        """Whether a request that only reads needs a barrier now."""
+        return self.mode != STALE and not (self.outage is not None and self.outage.serves_copy)
+
+    def for_read(self, barrier: Awaitable[object]) -> Awaitable[object]:
+        """Returns the wait for a read's barrier, which the start of an outage may end."""
+        return barrier if self.outage is None else self.outage.wait(barrier)
+
+    async def read_barrier(self) -> None:
+        """Waits like `barrier`, for a request that only reads."""
+        if self.reads_wait:
+            await self.for_read(self.store.barrier())
+
     # The same for one request, through the tree's `ReadGate` if it has one.
 
     async def before_read(self, tree: Tree, ino: int) -> None:
+        if self.reads_wait:
+            await self.for_read(tree.read_gate.before_read(ino) if tree.read_gate else self.store.barrier())
+
+    async def before_lookup(self, tree: Tree, parent: int, name: bytes) -> None:
+        if self.reads_wait:
+            gate = tree.read_gate
+            await self.for_read(gate.before_lookup(parent, name) if gate else self.store.barrier())
+
+    async def before_listing(self, tree: Tree, ino: int) -> None:
+        if self.reads_wait:
+            gate = tree.read_gate
+            await self.for_read(gate.before_listing(ino) if gate else self.store.barrier())
+
+    async def before_entries(self, tree: Tree, parent: int, names: Collection[bytes]) -> None:
+        if self.reads_wait and tree.read_gate:
+            await self.for_read(tree.read_gate.before_entries(parent, names))
+
+    async def before_write_open(self, tree: Tree, ino: int) -> None:
         if self.mode != STALE:
             await (tree.read_gate.before_read(ino) if tree.read_gate else self.store.barrier())
 
-    async def before_lookup(self, tree: Tree, parent: int, name: bytes) -> None:
-        if self.mode != STALE:
-            await (tree.read_gate.before_lookup(parent, name) if tree.read_gate else self.store.barrier())
-
-    async def before_listing(self, tree: Tree, ino: int) -> None:
-        if self.mode != STALE:
-            await (tree.read_gate.before_listing(ino) if tree.read_gate else self.store.barrier())
-
-    async def before_entries(self, tree: Tree, parent: int, names: Collection[bytes]) -> None:
-        if self.mode != STALE and tree.read_gate:
-            await tree.read_gate.before_entries(parent, names)
-
     @property
     def cut_off(self) -> bool:
-        """Whether a barrier would most probably time out, because there is no leader."""
-        return self.mode != STALE and self.store.leaderless
+        """Whether a read's barrier would most probably time out, because there is no leader."""
+        return self.store.leaderless and self.reads_wait
 
     async def strict_barrier(self, tree: Tree, ino: int) -> None:
         """Waits for a barrier only in mode `strict`. For requests other than lookup, open and opendir."""

@@ -51,7 +51,7 @@ class Directories:
 
     async def opendir(self, inode: int, caller: Caller | None = None) -> int:
         """Waits for a barrier, so that the listing shows every finished change. Returns a handle, never 0."""
-        return await self._paths.call(caller, partial(self._opendir, inode), inode=inode)
+        return await self._paths.call(caller, partial(self._opendir, inode), inode=inode, only_reads=True)
 
     async def _opendir(self, inode: int) -> int:
         tree, ino = self.inodes.locate(inode)

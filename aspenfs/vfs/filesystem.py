@@ -142,12 +142,12 @@ class FileSystem:
     ) -> tuple[int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
         if tree.shows_store:
-            if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name)):
+            if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
                 return kept
             try:
                 await self.coherence.before_lookup(tree, ino, name)
             except errors.AspenError:
-                if kept := await self._lookup_local(tree, ino, name):
+                if kept := await self._lookup_local(tree, ino, name, caller):
                     return kept
                 raise
         try:
@@ -207,7 +207,7 @@ class FileSystem:
             raise errors.NotFound("no such name in this directory") from None
 
     async def _lookup_local(
-        self, tree: Tree, ino: int, name: bytes
+        self, tree: Tree, ino: int, name: bytes, caller: Caller | None
     ) -> tuple[int, CacheTimeouts, Attr] | None:
         """Looks a name up in the local state when there is no majority. Returns None unless the kernel
         already knows its inode.
@@ -219,7 +219,7 @@ class FileSystem:
         cannot be mounted on.
         """
         try:
-            attr = await tree.lookup(ino, name)
+            attr = await tree.lookup_by(ino, name, caller)  # in secrets/, each user has other inodes
         except errors.AspenError:
             return None
         inode = self.inodes.inode_of(tree, attr.ino)
@@ -237,7 +237,7 @@ class FileSystem:
         there still is none.
         """
         if inode in self.inodes.doubtful:
-            await self.coherence.barrier()
+            await self.coherence.read_barrier()
             self.inodes.doubtful.discard(inode)
 
     def _entry(self, tree: Tree, attr: Attr) -> tuple[int, CacheTimeouts, Attr]:
@@ -313,6 +313,7 @@ class FileSystem:
         only for a size change does that prove that the system call took a path.
         """
         tree, ino = self.inodes.locate(inode)
+        await self.coherence.before_change()
         change = partial(tree.setattr, ino, wanted, caller)
         if self.values is not None and inode in self.values.views:
             file, size = None if fh is None else self.file(fh), wanted.size
@@ -434,11 +435,13 @@ class FileSystem:
 
     async def setxattr(self, inode: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
+        await self.coherence.before_change()
         await retry_refusal(self.coherence, partial(tree.setxattr, ino, name, value, caller))
         self._announce_inode(inode, False)
 
     async def removexattr(self, inode: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
+        await self.coherence.before_change()
         await retry_refusal(self.coherence, partial(tree.removexattr, ino, name, caller))
         self._announce_inode(inode, False)
 
@@ -449,11 +452,12 @@ class FileSystem:
         cached pages.
         """
         tree, ino = self.inodes.locate(inode)
+        only_reads = not flags & (os.O_ACCMODE | os.O_TRUNC)
         if self.paths.may_refuse(tree, caller):
             opening = partial(self._open, tree, ino, inode, flags, caller)
-            return await self.paths.call(caller, opening, inode=inode)
+            return await self.paths.call(caller, opening, inode=inode, only_reads=only_reads)
         if tree.shows_store:
-            await self.coherence.before_read(tree, ino)
+            await (self.coherence.before_read if only_reads else self.coherence.before_write_open)(tree, ino)
         try:
             return await self._open(tree, ino, inode, flags, caller)
         except errors.Stale:

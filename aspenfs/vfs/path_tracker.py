@@ -273,22 +273,25 @@ class PathTracker:
         inode: int | None = None,
         names: Sequence[Name] = (),
         moves: bool = False,
+        only_reads: bool = False,
     ) -> Result:
         """Runs the final request of a system call that takes a path, after a barrier for that path and
         `inode`. Raises Stale if the path may be outdated, so that the kernel repeats the call.
 
         The request acts on `inode` and on `names`. `moves` means that the kernel will move its entries for
-        `names`, so these must be current too.
+        `names`, so these must be current too. A request that `only_reads` may be served during an outage.
         """
         reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
         tree = self._inodes.locate(reached[0])[0]
+        if not only_reads and tree.shows_store:
+            await self._coherence.before_change()
         if not self.covers(tree) or caller is None:
             return await operation()
         # Threads of a pid namespace that the daemon cannot see all have the number 0, and share one state.
         state = self._threads.pop(caller.pid, None) if caller.pid else self._threads.get(0)
         moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
         while True:
-            outdated = await self._outdated_steps(reached, state, inode, moved)
+            outdated = await self._outdated_steps(reached, state, inode, moved, only_reads=only_reads)
             if _UNKNOWN in self._outdated and not self._has_whole_paths(tree, reached):
                 outdated.append(_UNKNOWN)
             try:
@@ -333,7 +336,7 @@ class PathTracker:
         checked instead. The other conditions keep ESTALE rare where such a lookup cannot be recognised.
         """
         state = self._threads.get(caller.pid)
-        outdated = await self._outdated_steps([name[0]], None, None)
+        outdated = await self._outdated_steps([name[0]], None, None, only_reads=True)
         outdated = [step for step in outdated if caller.pid not in self._bypassed.get(step, ())]
         if (
             outdated
@@ -364,7 +367,13 @@ class PathTracker:
         return all(step[:2] in state.renewed or step[2] in state.renewed.values() for step in later)
 
     async def _outdated_steps(
-        self, reached: list[int], state: _Thread | None, read: int | None, more: Sequence[Step] = ()
+        self,
+        reached: list[int],
+        state: _Thread | None,
+        read: int | None,
+        more: Sequence[Step] = (),
+        *,
+        only_reads: bool,
     ) -> list[Step]:
         """Returns the outdated names through which a walk may have reached these inodes, after a barrier for
         its cached names and for the inode `read`. `more` lists further names to check.
@@ -387,7 +396,9 @@ class PathTracker:
                     by_tree.setdefault(owner, []).append((ino, name, locate(child)[1]))
             for owner, cached in by_tree.items():
                 reads = () if read is None or owner is not tree else (locate(read)[1],)
-                await (owner.before_path(cached, reads) or self._coherence.barrier())
+                if not only_reads or self._coherence.reads_wait:
+                    barrier = owner.before_path(cached, reads) or self._coherence.barrier()
+                    await (self._coherence.for_read(barrier) if only_reads else barrier)
         if self._outdated:
             outdated += [step for step in steps if step in self._outdated]
         return outdated

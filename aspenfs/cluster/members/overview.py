@@ -45,8 +45,8 @@ _REFUSED: Final[Mapping[str, str]] = {
 }
 _NO_QUORUM: Final = (
     "start them again, or mend the network; if all hosts have got other addresses, aspen member find HOST... "
-    "on one of them. Until then writes fail after a while, and only mounts with -o consistency=stale can "
-    "read; if they are lost for good, see aspen recover --help"
+    "on one of them. Until then writes fail after a while, and only mounts with -o consistency=stale or "
+    "outage_reads can read; if they are lost for good, see aspen recover --help"
 )
 _NO_LEADER: Final = (
     "an election takes a second or two; if it stays so, the voters do not reach each other: look at "

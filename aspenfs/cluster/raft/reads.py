@@ -87,6 +87,11 @@ class ReadTracker:
     def is_waiting(self) -> bool:
         return bool(self.queued or self._in_round or self._indexed or self._leased)
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a read has got its index from a majority, and waits until this node has applied it."""
+        return bool(self._indexed)
+
     # --- leases ---
 
     def has_lease(self) -> bool:

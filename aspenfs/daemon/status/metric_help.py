@@ -11,6 +11,8 @@ HELP: Final = {
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
     "peak_memory_bytes": "Largest resident memory of the daemon since its start.",
     "crashes": "Takeovers of this mount that followed a crash or a kill of the daemon.",
+    "outage_reads_active": "1 while the mount reads from this node's copy, because it has no majority.",
+    "outage_reads_left_seconds": "How much longer the mount would serve reads without a majority.",
     "takeovers": "Times that a successor has taken this mount over, after a restart or a crash.",
     # --- log and state ---
     "newest_revision": "Newest revision on this node, committed or not.",

@@ -31,6 +31,7 @@ BEGIN_MAX_S: Final = 10.0  # that a mount waits for its session before it serves
 _BEGIN_INHERITED_S: Final = 1.0  # that a successor waits to renew one; `run` goes on with that
 BEGIN_AGAIN_S: Final = 0.1
 STEP_MAX_S: Final = 5.0  # for each step of the end
+_OUTAGE_STEP_S: Final = 0.2  # for each step of a takeover while `outage_reads` is in effect: readers wait
 
 
 async def begin(resources: Resources, tree: FilesTree) -> None:
@@ -40,14 +41,21 @@ async def begin(resources: Resources, tree: FilesTree) -> None:
     forced = partial(log.info, "node=%d did not answer a recall: its delegations are revoked")
     tree.volume.delegations.recalls.on_force.append(forced)
     is_inherited = bool(tree.orphans.session.created)
-    with trio.move_on_after(_BEGIN_INHERITED_S if is_inherited else BEGIN_MAX_S) as waiting:
+    wait_s = _BEGIN_INHERITED_S if is_inherited else BEGIN_MAX_S
+    wait_s = _OUTAGE_STEP_S if _serves_copy(resources) else wait_s
+    with trio.move_on_after(wait_s) as waiting:
         try:
             await _begin_session(resources, tree)
         except TRANSIENT_ERRORS as error:
             log.warning("served without a session yet: %s", error)
     if waiting.cancelled_caught and not is_inherited:
-        log.warning("served without a session yet: no answer within %g s", BEGIN_MAX_S)
+        log.warning("served without a session yet: no answer within %g s", wait_s)
     log.info("left by the last mount: orphans=%d", tree.orphans.recover())
+
+
+def _serves_copy(resources: Resources) -> bool:
+    outage = resources.filesystem.coherence.outage if resources.filesystem else None
+    return outage is not None and outage.serves_copy
 
 
 async def _begin_session(resources: Resources, tree: FilesTree) -> None:
@@ -115,13 +123,17 @@ async def hand_over(resources: Resources, tree: FilesTree) -> None:
     """Commits all writes and gives up this node's delegations, like `end`. Its session, and with it its locks
     and orphans, stay for the successor.
     """
-    await _finish(tree, tree.locks.end_delegations, tree.orphans.session.hand_over)
+    step_s = STEP_MAX_S
+    if _serves_copy(resources):  # only accepted writes are worth a wait for the majority
+        step_s = _OUTAGE_STEP_S
+        tree.stats.atimes.clear()
+    await _finish(tree, tree.locks.end_delegations, tree.orphans.session.hand_over, step_s=step_s)
     tree.gate.update_ledger()
 
 
-async def _finish(tree: FilesTree, *steps: Callable[[], Awaitable[None]]) -> None:
+async def _finish(tree: FilesTree, *steps: Callable[[], Awaitable[None]], step_s: float = STEP_MAX_S) -> None:
     for work in (tree.gate.sync, tree.volume.delegations.end, *steps):
-        with trio.move_on_after(STEP_MAX_S):
+        with trio.move_on_after(step_s):
             try:
                 await work()
             except TRANSIENT_ERRORS as error:

@@ -237,7 +237,7 @@ class SnapshotsTree(Tree):
         """Waits for a barrier. Without a majority it returns all the same, since no snapshot can change."""
         if not self._coherence.cut_off:
             with suppress(errors.NoQuorum):
-                await self._coherence.barrier()
+                await self._coherence.read_barrier()
 
     def view(self, snapshot: Snapshot) -> View:
         return self._views.get(snapshot.revision) or self._views.setdefault(
