@@ -147,8 +147,8 @@ class MountOptions(_FeatureFields):
 
     def to_json(self) -> str:
         """Leaves out the unused fields that release 0.3.0 lacks, since it would refuse them."""
-        fields = dataclasses.asdict(self).items()
-        return json.dumps({name: value for name, value in fields if value or name not in ("inotify",)})
+        fields, newer = dataclasses.asdict(self).items(), ("inotify", "outage_reads")
+        return json.dumps({name: value for name, value in fields if value or name not in newer})
 
     @classmethod
     def from_json(cls, text: str) -> Self:
