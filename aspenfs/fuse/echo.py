@@ -37,6 +37,7 @@ _WITHOUT_RESULT: Final = frozenset({10, 11, 12, 24, 25})  # UNLINK, RMDIR, RENAM
 _OPEN_OUT: Final = struct.pack("=QI4x", 0, FOPEN_KEEP_CACHE | FOPEN_NOFLUSH)  # no open file has handle 0
 _ATTR_AT: Final = 40  # in struct fuse_entry_out; struct fuse_attr_out has 16 bytes before it
 _HIDDEN: Final = 2  # the inode of a directory in the root that only the echo process sees
+_MOUNTS_S: Final = 0.05  # for which the mount table is not read again
 _EXIT_S: Final = 1.0  # for the killed process to end
 
 
@@ -47,6 +48,7 @@ class Echo:
         self._operations, self._inodes, self._mountpoint = operations, operations.fs.inodes, mountpoint
         self._process: tuple[subprocess.Popen[bytes], trio.SocketStream] | None = None
         self._device: int | None = None
+        self._mounts: tuple[float, list[str]] = 0, []  # inside this one, valid until that time
         self._hidden = secrets.token_hex(16).encode()
         self._numbers = itertools.count(time.monotonic_ns() // 10_000 & INO_MASK)  # above a predecessor's
         self._call, self._user = "", RawCaller(0, 0, 0, 0)
@@ -156,7 +158,9 @@ class Echo:
     def _has_mounts(self, route: echo.Route) -> bool:
         """Whether something is mounted at or below a name, which the kernel would detach if it is made up."""
         path = os.path.join(self._mountpoint, *map(os.fsdecode, (*route[0], route[2])), "")
-        return any(f"{below}/".startswith(path) for below in mounts.mountpoints_below(self._mountpoint))
+        if time.monotonic() > self._mounts[0]:
+            self._mounts = time.monotonic() + _MOUNTS_S, mounts.mountpoints_below(self._mountpoint)
+        return any(f"{below}/".startswith(path) for below in self._mounts[1])
 
     # --- requests ---
 

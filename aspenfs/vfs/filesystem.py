@@ -757,6 +757,8 @@ class FileSystem:
         if not tree.checks_paths:  # the fronts share no inodes of it
             return await operation()
         children = [await self._child(tree, *name) for name in names]
+        for parent, name in names if by is not None else ():  # first: its events may come before its result
+            self.fronts.changed(tree, Invalidation(parent=parent, name=name))
         has_failed = True
         try:
             result, has_failed = await operation(), False

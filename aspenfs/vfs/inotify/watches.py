@@ -3,6 +3,7 @@
 import stat
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from contextlib import suppress
 from itertools import chain
 from typing import Final, Literal, NamedTuple
 
@@ -119,9 +120,10 @@ class Watches:
         has_removals, self._has_removals = self._has_removals, False
         for count, inode in enumerate(self._watched - self._doubted if has_removals else (), 1):
             entry = self._shown.get(inode, {}).get(ITSELF)
-            if entry is not None and await self.source.entry(self.ino(inode), ITSELF) is None:
-                self.notices.append(Notice("delete", (inode, ITSELF), entry.mode))
-                self._keep((inode, ITSELF), None)
+            with suppress(errors.AccessDenied):
+                if entry is not None and await self.source.entry(self.ino(inode), ITSELF) is None:
+                    self.notices.append(Notice("delete", (inode, ITSELF), entry.mode))
+                    self._keep((inode, ITSELF), None)
             if not count % PAGE_NAMES:
                 await self._step()
 
@@ -149,6 +151,8 @@ class Watches:
                     await self._step()
         except errors.AccessDenied:
             self._doubted.discard(inode)  # until the policies change
+            for place in [place for place in self.unclosed if place[0] == inode]:
+                del self.unclosed[place]
             return None
         except errors.AspenError:
             return None
@@ -203,6 +207,8 @@ class Watches:
                     self._edit(place, {"modify"})
             elif old and new and (_stays(old, new) or not one.name):
                 self._edit(place, _differences(old, new))
+            elif new and not one.name and stat.S_ISREG(new.mode):  # a secret returns with its old inode
+                self._edit(place, {"modify", "close_write"})
             elif one.name and place[0] in self._watched:
                 self._replace(place, old, new)
 

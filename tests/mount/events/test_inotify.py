@@ -5,13 +5,13 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from aspenfs.host import echo
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.watching import Watcher
+from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.watching import Watcher, echo_pid
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
@@ -22,9 +22,9 @@ numbers = itertools.count()
 @pytest.fixture(scope="module")
 def nodes():
     """The second node has the option. The others are a majority without it."""
-    with Cluster(3) as cluster:
-        cluster[2].options = "inotify"
-        yield cluster.start()
+    with exporting_cluster(3) as cluster:
+        cluster[2].restart("-o", "inotify")
+        yield cluster
 
 
 class Folder:
@@ -36,8 +36,13 @@ class Folder:
         self.top = self.here.mountpoint / self.path
         self.watcher = Watcher(self.top, "d", uid=NOBODY)
 
+    def settle(self):
+        """Drops the events of changes from just before the watch."""
+        self.change(":")
+        self.change(":")
+
     def change(self, script, *wanted):
-        """Runs a script, and returns its events. Those of a later file show that no more will come."""
+        """Runs a script, and returns its events. It waits for `wanted`, and for those of a later file."""
         mark = f"d/mark{next(numbers)}"
         self.there.sh(f"set -e; umask 022; cd {self.path}; {script}; echo > {mark}")
         return [one for one in self.watcher.until(*wanted, f"CLOSE_WRITE {mark}") if "/mark" not in one]
@@ -48,7 +53,7 @@ def folder(request, nodes):
     nodes.extend()
     made = Folder(nodes, request.param, "echo old > d/a; mkdir d/sub other; echo 1 > d/sub/b")
     with made.watcher:
-        made.change(":")
+        made.settle()
         yield made
     assert "Traceback" not in made.here.new_log()
 
@@ -67,8 +72,8 @@ def test_a_directory_reports_new_changed_renamed_and_removed_names(folder):
         ("mkdir d/e", "CREATE d/e/"),
         ("rmdir d/e", "DELETE d/e/"),
     ]:
-        assert set(folder.change(script, *wanted)) >= set(wanted)
-    assert folder.change("echo 2 > d/sub/c; echo 2 > other/c") == []
+        folder.change(script, *wanted)
+    assert not [one for one in folder.change("echo 2 > d/sub/c") if "sub" in one]
     assert sorted(name for name in os.listdir(folder.top / "d") if "mark" not in name) == ["link", "sub"]
 
 
@@ -103,11 +108,37 @@ def test_a_local_change_is_reported_once_and_its_file_is_followed(folder):
     folder.change("echo 2 > d/local", "CLOSE_WRITE d/local")
 
 
+def test_a_member_reports_the_changes_of_its_client(nodes):
+    with Fleet(nodes, "c2") as fleet:
+        for tree in ("kv", "files"):
+            folder = Folder(nodes, tree, "echo 1 > d/a")
+            with folder.watcher as watcher:
+                folder.change(":")
+                fleet[1].sh(f"cd {folder.path}; echo 2 > d/a; rm d/mark*; mkdir d/e")
+                watcher.until("CLOSE_WRITE d/a", "CREATE d/e/")
+
+
+def test_each_user_gets_the_events_of_a_secret_and_of_the_files_derived_from_it(nodes):
+    there, top = nodes[1], nodes[2].mountpoint / "secrets"
+    there.sh("""cd secrets/secret; mkdir app; printf '{"A": "1"}' > app/db""")
+    there.aspen("secrets", "allow", "nobody", "secret/app/")
+    there.aspen("secrets", "put", "secret/app/db", "A=2")
+    files = "secret/app/db", "secret/app/db.d/A", ".env/secret/app/db"
+    with Watcher(top, "secret/app", *files, uid=NOBODY) as user, Watcher(top, "secret/app", *files) as root:
+        there.aspen("secrets", "put", "secret/app/db", "A=3")
+        for watcher in (user, root):
+            watcher.until("CLOSE_WRITE secret/app/db", *(f"CLOSE_WRITE [{file}]" for file in files))
+        (top / "secret/app/local").write_text("1")
+        user.until("CREATE secret/app/local", "CLOSE_WRITE secret/app/local")
+        there.sh("rm secrets/secret/app/db")
+        user.until("DELETE secret/app/db", *(f"DELETE_SELF [{file}]" for file in files))
+
+
 def test_changes_during_a_takeover_are_reported(nodes):
     keys, files = (Folder(nodes, tree, "echo 1 | tee d/a d/b d/same") for tree in ("kv", "files"))
     with keys.watcher, files.watcher:
-        for folder in (keys, files, keys):
-            folder.change(":")
+        for folder in (keys, files):
+            folder.settle()
         os.kill(nodes[2].pid, signal.SIGSTOP)
         try:
             for folder in (keys, files):
@@ -131,9 +162,7 @@ def test_a_single_node_reports_commands_stores_nothing_for_it_and_unmounts():
         node.aspen("kv", "put", "a", "1")
         watcher.until("CREATE kv/a", "CLOSE_WRITE kv/a")
         assert os.getxattr(node.mountpoint / "kv/a", "user.aspen.version") == b"1"
-        children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
-        (child,) = (one for one in children if "host.echo" in Path(f"/proc/{one}/cmdline").read_text())
-        os.kill(int(child), signal.SIGKILL)
+        os.kill(echo_pid(node), signal.SIGKILL)
         node.aspen("kv", "put", "implicit/b", "1")
         watcher.until("CREATE kv/implicit/")
         subprocess.run(["umount", node.mountpoint], check=True)

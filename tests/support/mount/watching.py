@@ -5,6 +5,7 @@ import os
 import select
 import struct
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from tests.support.waiting import DEADLINE_S
 
@@ -22,6 +23,11 @@ NAMES = {
 IS_DIRECTORY = 1 << 30
 EVENT = struct.Struct("iIII")
 LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+def echo_pid(node):
+    children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
+    return next(int(one) for one in children if "host.echo" in Path(f"/proc/{one}/cmdline").read_text())
 
 
 class Watcher:

@@ -41,6 +41,9 @@ class FileChanges(ChangeSource):
     def _pages(self, ino: int) -> Iterator[list[DirectoryEntry]]:
         after = None
         while page := self._files.names.entries(ino, after, PAGE_NAMES):
+            for name, child, kind in page:
+                if stat.S_ISDIR(kind << 12):
+                    self._names.keep(child, name)
             yield page
             after = page[-1][0]
 
@@ -62,7 +65,6 @@ class FileChanges(ChangeSource):
                 name = next((one[0] for page in self._pages(parent) for one in page if one[1] == ino), None)
                 if name is None:
                     raise errors.NotFound(f"directory {ino} has no name")
-                self._names.keep(ino, name)
             path.append(name)
             ino = parent
         return path[::-1]

@@ -6,6 +6,7 @@ an `Authorizer`, which checks the caller's policies and sends its requests. They
 
 import os
 import stat
+import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
@@ -50,12 +51,13 @@ def fixed_names(names: Iterable[str]) -> NamePager:
 
 class ViewStat(NamedTuple):
     """The attributes that a view reports for a path. `mode` includes the file type; the owner is always the
-    caller.
+    caller. A file without a time has a `version`, by which inotify notices another content.
     """
 
     mode: int
     size: int = 0
     time_ns: int = 0
+    version: int = 0
 
 
 def directory(*, listed: bool) -> ViewStat:
@@ -67,6 +69,11 @@ def value_file(size: int, time_ns: int, *, reads: bool, writes: bool) -> ViewSta
     """Returns the attributes of a file with a value. Only a caller who may read it sees its size and time."""
     mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
     return ViewStat(mode, size, time_ns) if reads else ViewStat(mode)
+
+
+def public_file(content: bytes) -> ViewStat:
+    """Returns the attributes of a file that everybody may read."""
+    return ViewStat(stat.S_IFREG | 0o444, len(content), version=zlib.crc32(content))
 
 
 def truncate_flags(who: Authorizer, path: str, size: int) -> int:

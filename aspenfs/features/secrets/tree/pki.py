@@ -33,6 +33,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     ViewStat,
     directory,
     fixed_names,
+    public_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
 from aspenfs.vfs.bytes_file import FrozenFile
@@ -71,7 +72,7 @@ class PkiView(EngineView):
                 return directory(listed=True)
             case [name] if name in PUBLIC:
                 shown = await self._engine.handle(SecretsRequest(SecretsOperation.READ, PUBLIC[name]))
-                return ViewStat(stat.S_IFREG | 0o444, len(_public(name, shown)))
+                return public_file(_public(name, shown))
             case ["roles"]:
                 return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
             case ["roles", role] if self._may_use(who, role) and self._is_shown(who, role):

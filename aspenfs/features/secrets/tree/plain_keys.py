@@ -61,7 +61,8 @@ class PlainKeysView(EngineView, WrittenView):
         is_open = self._writers.of(self.mount, key, who)
         if not is_open and (record is None or not (reads or writes)):
             raise errors.NotFound(path)
-        return value_file(len(record.value) if record is not None else 0, 0, reads=reads, writes=writes)
+        found = value_file(len(record.value) if record is not None else 0, 0, reads=reads, writes=writes)
+        return found._replace(version=record.mod_revision) if record is not None and reads else found
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         key, prefix = target_of(path)

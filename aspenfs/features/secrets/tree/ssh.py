@@ -31,6 +31,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     ViewStat,
     directory,
     fixed_names,
+    public_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
 from aspenfs.vfs.bytes_file import FrozenFile
@@ -65,7 +66,7 @@ class SshView(EngineView):
             case [""]:
                 return directory(listed=True)
             case ["ca.pub"] if self._storage.stat(AUTHORITY):
-                return ViewStat(stat.S_IFREG | 0o444, len(await self._engine.public_key()))
+                return public_file((await self._engine.public_key()).encode())
             case ["roles"]:
                 return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
             case ["roles", role] | ["roles", role, "sign"] if self._may_use(who, role):

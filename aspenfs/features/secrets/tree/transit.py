@@ -23,6 +23,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import Authorizer
+from aspenfs.features.secrets.core.transit.keys import KEYS
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     NamePager,
@@ -51,7 +52,7 @@ class TransitView(EngineView):
     """Shows one transit mount: a directory for each key, with a file for each operation."""
 
     def __init__(self, place: ViewContext) -> None:
-        self._mount, self._engine = place.mount, place.engine
+        self._mount, self._engine, self._storage = place.mount, place.engine, place.storage
 
     async def _ask(
         self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
@@ -75,7 +76,8 @@ class TransitView(EngineView):
             return directory(listed=True)
         if name == _INFO:
             reads = who.may(SecretsOperation.READ, f"{self._mount}/keys/{key}")
-            return ViewStat(stat.S_IFREG | (0o400 if reads else 0))
+            row = self._storage.stat(KEYS + key) if reads else None
+            return ViewStat(stat.S_IFREG | (0o400 if reads else 0), version=row.revision if row else 0)
         if name not in _PATHS:
             raise errors.NotFound(path)
         may = who.may(SecretsOperation.UPDATE, f"{self._mount}/{_PATHS[name].format(key)}")

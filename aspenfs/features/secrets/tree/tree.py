@@ -28,6 +28,7 @@ from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
+from aspenfs.features.secrets.tree.inotify import SecretChanges
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
@@ -42,6 +43,7 @@ log = logging.getLogger(__name__)
 
 SYSTEM: Final = "sys"
 KEYSPACE: Final = b"s/"
+_WATCHER: Final = -1  # in place of a pid: no process asks, so a refusal is not audited
 _NO_RIGHTS: Final = Acl([])
 ViewFactory = Callable[[areas.ViewContext], EngineView]
 
@@ -94,6 +96,8 @@ class SecretsTree(Tree):
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
         self._changed_ns = core.clock.time_ns()  # anything below secrets/
+        self.directories: set[int] = set()  # the inodes that were last shown as directories
+        self.inotify = SecretChanges(self)
 
     def for_client(self, client: CallerCredentials) -> "SecretsTree":
         """Returns a tree for one client mount. It shares no inode and no open file with this one, and has
@@ -129,10 +133,12 @@ class SecretsTree(Tree):
     async def _at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
         """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
         area, below = await self._area(place.path)
-        caller = self._client or CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)
+        caller = self._client or CallerCredentials(uid=place.uid, gid=place.gid, pid=max(pid, 0))
         if area is self._system:
             return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
         authorizer = await self.core.authorizer(caller)
+        if pid == _WATCHER:
+            authorizer = Authorizer(authorizer.identity, authorizer.subject.acl, send=authorizer.request)
         return area, authorizer.through(self._request_as_client) if self._client else authorizer, below
 
     async def _area(self, path: str) -> tuple[EngineView, str]:
@@ -210,8 +216,10 @@ class SecretsTree(Tree):
         is_directory = stat.S_ISDIR(found.mode)
         times = (found.time_ns or self._changed_ns,) * 3
         mode = found.mode | 0o055 if not place.path else found.mode  # everybody may enter secrets/
+        ino = self._inodes.number(place)
+        (self.directories.add if is_directory else self.directories.discard)(ino)
         return Attr(
-            self._inodes.number(place),
+            ino,
             mode,
             2 if is_directory else 1,
             place.uid,
@@ -289,6 +297,19 @@ class SecretsTree(Tree):
 
     async def statfs(self) -> Usage:
         return self._usage()
+
+    # --- for inotify ---
+
+    async def find_unaudited(self, place: UserPath) -> ViewStat:
+        return await self._find(place, _WATCHER)
+
+    async def list_unaudited(self, ino: int) -> areas.NamePager:
+        place = self._inodes.item(ino)
+        await self.core.opened().mounts.table()
+        if not place.path or self._is_above_mounts(place.path):
+            return areas.fixed_names(map(as_text, self.list_names(ino, None, 0)[0]))
+        area, who, below = await self._at(place, _WATCHER)
+        return await area.names(who, below)
 
     # --- open files ---
 
@@ -414,6 +435,7 @@ class SecretsTree(Tree):
     def forgotten(self, ino: int) -> None:
         self._inodes.forget(ino)
         self._listings.pop(ino, None)
+        self.directories.discard(ino)
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         """Advances the directories' times, which makes the kernel drop its cached listings. Nothing else

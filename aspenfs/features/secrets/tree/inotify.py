@@ -1,0 +1,94 @@
+"""Reports the changes of secrets/ for inotify, by comparing what each watcher's policies show."""
+
+import stat
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aspenfs import errors
+from aspenfs.access.core.mounts import STORAGE_BYTES
+from aspenfs.access.core.storage import ENTRIES
+from aspenfs.features.secrets.core.kv.rows import METADATA
+from aspenfs.features.secrets.core.plain_keys import MOUNT as PLAIN
+from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
+from aspenfs.features.secrets.tree.kv import FIELDS_END
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import Event
+from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, ChangeSource, Entry
+
+if TYPE_CHECKING:
+    from aspenfs.features.secrets.tree.tree import SecretsTree, UserPath
+
+_ROW_AT: Final = len(ENTRIES) + STORAGE_BYTES
+
+
+class SecretChanges(ChangeSource):
+    def __init__(self, tree: "SecretsTree") -> None:
+        self._tree = tree
+
+    def _place(self, ino: int, name: bytes = ITSELF) -> "UserPath":
+        if (place := self._tree.describe(ino)) is None:
+            raise errors.NotFound(f"inode {ino} is forgotten")
+        return place._replace(path=f"{place.path}/{as_text(name)}".strip("/"))
+
+    async def entry(self, ino: int, name: bytes) -> Entry | None:
+        try:
+            found = await self._tree.find_unaudited(self._place(ino, name))
+        except (errors.NotFound, errors.NameTooLong):
+            return None
+        return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:])
+
+    async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
+        pager = await self._tree.list_unaudited(ino)
+        after: str | None = ""
+        while after is not None:
+            names, after = pager(after, PAGE_NAMES)
+            yield [as_bytes(name) for name in names]
+
+    def is_directory(self, ino: int) -> bool:
+        return ino in self._tree.directories
+
+    def path_of(self, ino: int) -> Sequence[bytes]:
+        return [as_bytes(name) for name in self._place(ino).path.split("/") if name]
+
+    def shared_name(self, ino: int, name: bytes) -> bytes:
+        with suppress(errors.NotFound):
+            return as_bytes(self._place(ino, name).path)
+        return b""
+
+    def depends_on(self, ino: int, keyspaces: Container[bytes]) -> bool:
+        is_plain = self.shared_name(ino, ITSELF).partition(b"/")[0] == PLAIN.path.encode()
+        return ENTRIES[:2] in keyspaces or (is_plain and KEYS in keyspaces)
+
+    def before(self, events: Iterable[Event], ino: int, now: dict[bytes, Entry]) -> dict[bytes, Entry]:
+        former, here = dict(now), self._place(ino).path
+        if here.startswith("."):  # such as .metadata/, which has the same names
+            here = here.partition("/")[2]
+        for path, event in reversed(list(self._paths(events))):
+            if f"{here}/".startswith((f"{path}/", f"{path}{FIELDS_END}/")):  # derived from it
+                former = {name: entry._replace(content=()) for name, entry in former.items()}
+            elif path.startswith(f"{here}/") and stat.S_ISDIR(now[ITSELF].mode):
+                name, is_below, _ = as_bytes(path[len(here) + 1 :]).partition(b"/")
+                if event.previous is None:
+                    former.pop(name, None)
+                elif name in now:
+                    former[name] = now[name]._replace(content=())
+                elif not is_below and event.key.startswith(ENTRIES) and not here.endswith(FIELDS_END):
+                    former[name] = Entry(0, stat.S_IFREG)  # the right to list showed this name
+                else:  # the name may have been hidden, so only the directory gets an event
+                    former[ITSELF] = now[ITSELF]._replace(attributes=(0,))
+        return former
+
+    def _paths(self, events: Iterable[Event]) -> Iterator[tuple[str, Event]]:
+        """Yields the path of each changed secret or key, and for other engines that of their mount."""
+        core = self._tree.core
+        mounts = {one.storage: one for one in core.opened().mounts.known} if core.seal.is_open else {}
+        for event in events:
+            key = event.key
+            if key.startswith(KEYS):
+                yield f"{PLAIN.path}/{as_text(key[len(KEYS) :])}", event
+            elif key.startswith(ENTRIES) and (mount := mounts.get(key[len(ENTRIES) : _ROW_AT].hex())):
+                if mount.type != "kv":
+                    yield mount.path, event
+                elif (row := as_text(key[_ROW_AT:])).startswith(METADATA):
+                    yield f"{mount.path}/{row.removeprefix(METADATA)}", event

@@ -1,0 +1,72 @@
+"""Watchers of secrets/ get notices of what their policies show, and of nothing else."""
+
+import json
+
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inotify.watches import Batch, Watches
+from tests.features.secrets.tree.user import as_root
+
+RULES = {"secret/data/app/*": "read", "secret/metadata/app/*": "list"}
+
+
+async def no_pause():
+    pass
+
+
+async def watch(user, path):
+    """Returns a function that gives the notices since its last call."""
+    inodes, batches = FileSystem([lambda mount: user.tree], 0).inodes, []
+    watches = Watches(inodes, user.tree, user.tree.inotify, no_pause)
+    watched = {inodes.inode_of(user.tree, (await user.stat(path)).ino)}
+    user.api.store.observe(lambda revision, events, origin: batches.append(Batch(revision, events, False)))
+
+    async def notices():
+        watches.notices.clear()
+        await watches.update(watched, batches, set(), has_gap=False)
+        await watches.finish((), 0)
+        batches.clear()
+        return {f"{one.kind} {one.place[1].decode()}".strip() for one in watches.notices}
+
+    return notices
+
+
+async def put(root, *names, value="1"):
+    for name in names:
+        await root.api("update", f"secret/data/app/{name}", {"data": {"A": value}})
+
+
+def test_changes_between_a_watch_and_its_discovery_are_reported():
+    async def main(root):
+        await put(root, "changed", "removed", "same")
+        notices = await watch(await root.other(RULES), "secret/app")
+        await put(root, "changed", "new", value="22")
+        await root.unlink("secret/app/removed")
+        assert await notices() == {"modify changed", "delete removed", "create new", "modify new"}
+        assert await notices() == set()
+
+    as_root(main)
+
+
+def test_a_watcher_who_may_no_longer_list_gets_no_name():
+    async def main(root):
+        await put(root, "old")
+        user = await root.other(RULES)
+        found, undiscovered = await watch(user, "secret/app"), await watch(user, "secret/app")
+        await found()
+        policy = {"path": {"secret/data/app/*": {"capabilities": ["read"]}}}
+        await root.api("update", f"sys/policies/acl/u{user.uid}", {"policy": json.dumps(policy)})
+        await put(root, "hidden", "old")
+        assert await found() == await undiscovered() == set()
+
+    as_root(main)
+
+
+def test_a_plain_key_with_a_value_of_the_same_size_is_reported():
+    async def main(root):
+        await root.write("keys/a", b"1")
+        notices = await watch(root, "keys/a")
+        assert await notices() == set()
+        await root.write("keys/a", b"2")
+        assert await notices() == {"modify"}
+
+    as_root(main)
