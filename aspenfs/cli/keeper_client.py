@@ -13,6 +13,7 @@ from aspenfs.daemon.keeper_messages import Message, Plan, receive, send
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
+from aspenfs.host import echo
 from aspenfs.host.paths import StateDirectory
 
 _ANSWER_S: Final = 10.0  # for a question that the keeper answers by itself
@@ -137,6 +138,8 @@ class KeptMount:
                 f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
+        if options.inotify and not running.inotify and (obstacle := echo.obstacle(self.uid)):
+            raise errors.InvalidArgument(f"option inotify: {obstacle}")
         if options.of_features.get("unseal") != running.of_features.get("unseal"):
             options.check_unseal_file()
         for path in options.files(only_tls=True):

@@ -32,9 +32,9 @@ _ONLY_MTIME: Final = (ctypes.c_long * 4)(0, (1 << 30) - 2, 0, (1 << 30) - 1)  # 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def obstacle() -> str | None:
-    """Returns what this process lacks in order to run an echo process, or None."""
-    if os.geteuid():
+def obstacle(uid: int = 0) -> str | None:
+    """Returns what this process, or a daemon of `uid`, lacks in order to run an echo process, or None."""
+    if uid or os.geteuid():
         return "only root may mount with it"
     held = int(_read("/proc/self/status").partition(b"\nCapEff:")[2].split()[0], 16)
     if missing := [f"CAP_{name}" for name, bit in _CAPABILITIES.items() if not held >> bit & 1]:
