@@ -36,7 +36,7 @@ _CLIENT_NAME_S: Final = 5.0  # for which a change of a name counts as that of th
 _WRITERS_S: Final = 0.05  # at least, between two questions about a file that is still open
 _CLOSES_MAX: Final = 32  # files in one such question
 _ATTEMPTS: Final = 3  # for a notice whose path changes meanwhile
-_LASTING: Final = (errno.ECHILD, errno.EROFS, errno.ENODEV, errno.ENOTCONN, errno.EPERM, errno.EACCES)
+_LASTING: Final = (errno.ECHILD, errno.EROFS, errno.ENODEV, errno.ENOTCONN)  # they concern the whole mount
 
 
 class Inotify:

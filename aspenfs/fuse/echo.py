@@ -61,6 +61,7 @@ class Echo:
     async def search(self) -> tuple[set[int], float]:
         """Returns the watched inodes, and the CPU time that it took to find them. Raises OSError."""
         found: tuple[set[int], float] = await self._request(None)
+        self._mounts = 0, []
         return found
 
     async def _request(self, request: Any) -> Any:

@@ -126,11 +126,13 @@ class _MountCopy:
         return at
 
     def perform(self, call: str, route: Route, target: Route | None, is_made_up: bool) -> int:
-        """Makes a call on the name of `route`. Returns 0 or an errno."""
+        """Makes a call on the name of `route`. Returns 0 or an errno, ENODEV if the mount is out of reach."""
+        try:  # only a daemon that recognises this thread shows the hidden directory
+            os.close(os.open(self._hidden, os.O_PATH | os.O_NOFOLLOW, dir_fd=self._open_root()))
+        except OSError:
+            return errno.ENODEV
         try:
             with ExitStack() as stack:
-                # Only a daemon that recognises this thread shows the hidden directory.
-                os.close(os.open(self._hidden, os.O_PATH | os.O_NOFOLLOW, dir_fd=self._open_root()))
                 at, name = self._enter(stack, route), route[2]
                 if is_made_up:  # this makes the kernel look the name up, whatever it has cached
                     with suppress(FileExistsError):

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
@@ -106,6 +107,22 @@ def test_a_local_change_is_reported_once_and_its_file_is_followed(folder):
     events = folder.change(":", "CLOSE_WRITE d/local")
     assert (events.count("CREATE d/local"), events.count("CLOSE_WRITE d/local")) == (1, 1)
     folder.change("echo 2 > d/local", "CLOSE_WRITE d/local")
+
+
+def test_a_mount_on_a_new_directory_stays(nodes):
+    folder = Folder(nodes, "files")
+    with folder.watcher, ExitStack() as stack:
+        folder.settle()
+        os.kill(pid := echo_pid(folder.here), signal.SIGSTOP)
+        try:
+            folder.there.sh(f"mkdir {folder.path}/d/new")
+            folder.here.catch_up()
+            subprocess.run(["mount", "-t", "tmpfs", "none", folder.top / "d/new"], check=True)
+            stack.callback(subprocess.run, ["umount", folder.top / "d/new"])
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        folder.change(":")
+        assert os.path.ismount(folder.top / "d/new")
 
 
 def test_a_member_reports_the_changes_of_its_client(nodes):

@@ -3,37 +3,47 @@
 import stat
 from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.access.core.mounts import STORAGE_BYTES
+from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.features.secrets.core.plain_keys import MOUNT as PLAIN
+from aspenfs.features.secrets.tree.engine_view import NamePager, ViewStat
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.kv import FIELDS_END
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, ChangeSource, Entry
 
-if TYPE_CHECKING:
-    from aspenfs.features.secrets.tree.tree import SecretsTree, UserPath
-
 _ROW_AT: Final = len(ENTRIES) + STORAGE_BYTES
 
 
+class WatchedSecrets(Protocol):
+    """The part of `SecretsTree` that `SecretChanges` uses."""
+
+    core: AccessCore
+    directories: set[int]
+
+    def describe(self, ino: int) -> tuple[str, int, int] | None: ...
+    async def find_unaudited(self, ino: int, path: str) -> ViewStat: ...
+    async def list_unaudited(self, ino: int) -> NamePager: ...
+
+
 class SecretChanges(ChangeSource):
-    def __init__(self, tree: "SecretsTree") -> None:
+    def __init__(self, tree: WatchedSecrets) -> None:
         self._tree = tree
 
-    def _place(self, ino: int, name: bytes = ITSELF) -> "UserPath":
+    def _path(self, ino: int, name: bytes = ITSELF) -> str:
         if (place := self._tree.describe(ino)) is None:
             raise errors.NotFound(f"inode {ino} is forgotten")
-        return place._replace(path=f"{place.path}/{as_text(name)}".strip("/"))
+        return f"{place[0]}/{as_text(name)}".strip("/")
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         try:
-            found = await self._tree.find_unaudited(self._place(ino, name))
+            found = await self._tree.find_unaudited(ino, self._path(ino, name))
         except (errors.NotFound, errors.NameTooLong):
             return None
         return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:])
@@ -49,11 +59,11 @@ class SecretChanges(ChangeSource):
         return ino in self._tree.directories
 
     def path_of(self, ino: int) -> Sequence[bytes]:
-        return [as_bytes(name) for name in self._place(ino).path.split("/") if name]
+        return [as_bytes(name) for name in self._path(ino).split("/") if name]
 
     def shared_name(self, ino: int, name: bytes) -> bytes:
         with suppress(errors.NotFound):
-            return as_bytes(self._place(ino, name).path)
+            return as_bytes(self._path(ino, name))
         return b""
 
     def depends_on(self, ino: int, keyspaces: Container[bytes]) -> bool:
@@ -61,7 +71,7 @@ class SecretChanges(ChangeSource):
         return ENTRIES[:2] in keyspaces or (is_plain and KEYS in keyspaces)
 
     def before(self, events: Iterable[Event], ino: int, now: dict[bytes, Entry]) -> dict[bytes, Entry]:
-        former, here = dict(now), self._place(ino).path
+        former, here = dict(now), self._path(ino)
         if here.startswith("."):  # such as .metadata/, which has the same names
             here = here.partition("/")[2]
         for path, event in reversed(list(self._paths(events))):

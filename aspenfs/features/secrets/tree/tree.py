@@ -300,8 +300,9 @@ class SecretsTree(Tree):
 
     # --- for inotify ---
 
-    async def find_unaudited(self, place: UserPath) -> ViewStat:
-        return await self._find(place, _WATCHER)
+    async def find_unaudited(self, ino: int, path: str) -> ViewStat:
+        """Returns what the user of an inode sees at a path."""
+        return await self._find(self._inodes.item(ino)._replace(path=path), _WATCHER)
 
     async def list_unaudited(self, ino: int) -> areas.NamePager:
         place = self._inodes.item(ino)
