@@ -82,7 +82,14 @@ class Client:
             trio.lowlevel.checkpoint,
             page_bytes=mmap.PAGESIZE,
             ledger=self._ledger,
-            value_host=value_host(self._tasks, options.mountpoint, self._stop, None, sees_locks=True),
+            value_host=value_host(
+                self._tasks,
+                options.mountpoint,
+                self._stop,
+                None,
+                sees_locks=True,
+                lacks_member=lambda: not self._link.is_responsive,
+            ),
         )
         self._notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
         assert filesystem.values is not None

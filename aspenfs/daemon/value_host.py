@@ -1,7 +1,8 @@
 """Gives the whole values of a mount what they need from its daemon, which is a member's or a client's."""
 
+from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -15,9 +16,50 @@ from aspenfs.vfs.values.host import ValueHost
 if TYPE_CHECKING:
     from aspenfs.cluster.store.node_store import NodeStore
 
+_TICK_S, _LATE_S = 0.1, 0.2
+_TICKS: Final = 40  # after the clock was last read; no claim lasts longer
+_HELD_UP_S_MAX: Final = 20.0
+
+
+class ServingClock(SystemClock):
+    """Counts only the time in which the daemon answers, so that a reader does not use up its claim while it
+    waits for us. It stands still while the loop stalls, and for a bounded time while `is_held_up()`.
+    """
+
+    def __init__(self, tasks: BackgroundTasks, is_held_up: Callable[[], bool]) -> None:
+        self._tasks, self._is_held_up = tasks, is_held_up
+        self._ticks_left, self._stops_at_s, self._lost_s = 0, 0.0, 0.0
+
+    def monotonic_ns(self) -> int:
+        now_s = trio.current_time()
+        if not self._ticks_left:
+            self._stops_at_s = now_s + _LATE_S
+            self._tasks.spawn(self._tick)
+        self._ticks_left = _TICKS
+        return int((min(now_s, self._stops_at_s) - self._lost_s) * 1e9)
+
+    async def _tick(self) -> None:
+        served_at_s = trio.current_time()
+        while self._ticks_left:
+            await trio.sleep(_TICK_S)
+            now_s = trio.current_time()
+            if not self._is_held_up():
+                served_at_s = now_s
+            elif now_s - served_at_s < _HELD_UP_S_MAX:
+                continue
+            self._lost_s += max(0.0, now_s - self._stops_at_s)
+            self._stops_at_s = now_s + _LATE_S
+            self._ticks_left -= 1
+
 
 def value_host(
-    tasks: BackgroundTasks, mountpoint: str, stop: trio.Event, store: "NodeStore | None", *, sees_locks: bool
+    tasks: BackgroundTasks,
+    mountpoint: str,
+    stop: trio.Event,
+    store: "NodeStore | None",
+    *,
+    sees_locks: bool,
+    lacks_member: Callable[[], bool] = lambda: False,
 ) -> ValueHost:
     @cache
     def device() -> int | None:
@@ -27,9 +69,10 @@ def value_host(
     def is_paused() -> bool:
         return stop.is_set() or tap.device() < 0
 
+    clock = ServingClock(tasks, lambda: not stop.is_set() and (tap.device() < 0 or lacks_member()))
     check = None if store is None else partial(_check_store, store)
     maps_direct_io = handshake.kernel_release() >= handshake.DIRECT_IO_MMAP_SINCE
-    return ValueHost(tasks, SystemClock(), check, is_paused, device, sees_locks, maps_direct_io)
+    return ValueHost(tasks, clock, check, is_paused, device, sees_locks, maps_direct_io)
 
 
 async def _check_store(store: "NodeStore") -> None:

@@ -15,6 +15,8 @@ from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.slots import Slots
+from aspenfs.vfs.values.kernel_view import CLAIM_NS
+from aspenfs.vfs.values.whole_values import WholeValues
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +80,9 @@ async def serve(
             else:
                 _take_over(inherited, operations, notifier, nursery)
                 ready()
-            nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier)
+            nursery.start_soon(
+                _terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier, operations.fs.values
+            )
             log.info("serving mountpoint=%s hook=%s workers=%d", mountpoint, hooked, loop.WORKERS)
             await pyfuse3.main(min_tasks=loop.WORKERS, max_tasks=loop.WORKERS)
             if _stays(keeping):
@@ -152,13 +156,23 @@ def _abort(notifier: Notifier, connection: int | None) -> None:
 
 
 async def _terminate_on(
-    stop: trio.Event, calls: RawCalls, session: trio.CancelScope, keeping: Keeping | None, notifier: Notifier
+    stop: trio.Event,
+    calls: RawCalls,
+    session: trio.CancelScope,
+    keeping: Keeping | None,
+    notifier: Notifier,
+    values: WholeValues | None,
 ) -> None:
     """Waits for `stop`, then ends the session once the requests in flight are answered, or after
     LAST_REQUESTS_S.
     """
     try:
         await stop.wait()
+        if values is not None and _stays(keeping):
+            values.admits_readers = False
+            with trio.move_on_after(CLAIM_NS / 1e9):
+                while values.has_readers():  # noqa: ASYNC110
+                    await trio.sleep(_DRAINED_S)
         slots = keeping.slots if keeping is not None and _stays(keeping) else None
         if slots is not None:
             tap.stop_reading()
@@ -166,7 +180,9 @@ async def _terminate_on(
         pyfuse3.terminate()
         reads_end_s = trio.current_time() + _LAST_READS_S
         with trio.move_on_after(LAST_REQUESTS_S) as waiting:
-            while slots is None or not slots.is_drained(of_reads=trio.current_time() < reads_end_s):  # noqa: ASYNC110
+            while slots is None or not slots.is_drained(  # noqa: ASYNC110
+                of_reads=trio.current_time() < reads_end_s, opens_left=values.opens_left if values else 0
+            ):
                 await trio.sleep(LAST_REQUESTS_S if slots is None else _DRAINED_S)
         if waiting.cancelled_caught:
             log.warning("requests are still under way: they are given up")

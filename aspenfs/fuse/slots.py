@@ -113,14 +113,16 @@ class Slots:
 
     # --- handing over ---
 
-    def is_drained(self, *, of_reads: bool) -> bool:
+    def is_drained(self, *, of_reads: bool, opens_left: int = 0) -> bool:
         """Whether all changes, and with `of_reads` all reads and syncs, are answered, except the requests
-        that are always left to the successor.
+        that are always left to the successor, and `opens_left` opens for reading.
         """
-        return all(
-            header.opcode in _LEFT_TO_SUCCESSOR or (not of_reads and self._only_reads(number, header))
+        reads = [
+            self._only_reads(number, header)
             for number, header in self._requests()
-        )
+            if header.opcode not in _LEFT_TO_SUCCESSOR
+        ]
+        return all(reads) and (not of_reads or len(reads) <= opens_left)
 
     def _only_reads(self, number: int, header: tap.FuseInHeader) -> bool:
         if header.opcode != _OPEN:

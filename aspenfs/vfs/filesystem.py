@@ -452,6 +452,15 @@ class FileSystem:
         cached pages.
         """
         tree, ino = self.inodes.locate(inode)
+        if self.values is not None and tree.has_values and not flags & (os.O_ACCMODE | os.O_TRUNC):
+            return await self.values.admit_reader(
+                partial(self._open_by_path, tree, ino, inode, flags, caller)
+            )
+        return await self._open_by_path(tree, ino, inode, flags, caller)
+
+    async def _open_by_path(
+        self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller
+    ) -> tuple[int, OpenFile, bool]:
         only_reads = not flags & (os.O_ACCMODE | os.O_TRUNC)
         if self.paths.may_refuse(tree, caller):
             opening = partial(self._open, tree, ino, inode, flags, caller)

@@ -19,7 +19,7 @@ class Tasks(Protocol):
 
 class ValueHost(NamedTuple):
     tasks: Tasks
-    clock: Clock
+    clock: Clock  # its monotonic time stands still while the daemon cannot answer
     check_store: Callable[[], Awaitable[None]] | None  # raises NoQuorum or NoSpace; a client has none
     is_paused: Callable[[], bool]  # whether the daemon reads no requests yet, or no more
     device: Callable[[], int | None]  # the mount's minor number

@@ -19,6 +19,7 @@ H = TypeVar("H", bound=OpenValue)
 
 CLAIM_NS: Final = 10**9
 WAIT_NS_MAX: Final = 2 * CLAIM_NS  # of one call, for all claims together
+_WAIT_NS_MIN: Final = 10**7  # the clock may stand still
 _SEARCH_S: Final = 2.0
 _WALK_NS: Final = 10**8  # from the LOOKUP of a stat(2) to its GETATTR
 _WALKERS_MAX: Final = 64
@@ -83,7 +84,7 @@ class KernelView(Generic[H]):
         clock, has_waited = self._host.clock, False
         end_ns = end_ns or clock.monotonic_ns() + WAIT_NS_MAX
         while (left_ns := min(self.claimed_ns(counts), end_ns - clock.monotonic_ns())) > 0:
-            await self.wait_changed(left_ns)
+            await self.wait_changed(max(left_ns, _WAIT_NS_MIN))
             has_waited = True
         return has_waited
 

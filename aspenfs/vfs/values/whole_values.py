@@ -2,7 +2,9 @@
 
 import os
 import stat
+from collections.abc import Awaitable, Callable
 from itertools import chain
+from typing import TypeVar
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts
@@ -17,9 +19,15 @@ from aspenfs.vfs.values.reader import Reader
 from aspenfs.vfs.values.shared import Shared
 from aspenfs.vfs.values.writer import WriterHandle
 
+T = TypeVar("T")
+
 
 class WholeValues:
     """The open values of a mount. Inode numbers are the kernel's."""
+
+    admits_readers = True
+    opens_left = 0  # to the successor; see `admit_reader`
+    _readers_opening = 0
 
     def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
         self.inodes, self.host, self._coherence = inodes, host, inodes.coherence
@@ -263,6 +271,24 @@ class WholeValues:
             await writer.wait_stored()
 
     # --- takeover ---
+
+    async def admit_reader(self, opening: Callable[[], Awaitable[T]]) -> T:
+        """Runs an open for reading. Once a handover has begun it never returns, and the successor repeats it:
+        the reader could not finish, and a truncation that must be answered would end its claim.
+        """
+        if not self.admits_readers:
+            self.opens_left += 1
+            await self.host.tasks.event().wait()
+        self._readers_opening += 1
+        try:
+            return await opening()
+        finally:
+            self._readers_opening -= 1
+
+    def has_readers(self) -> bool:
+        """Whether some reader has a claim, or is about to get one."""
+        handles = (one for view in self.views.values() for one in view.handles)
+        return bool(self._readers_opening) or any(one.claims and not one.writes for one in handles)
 
     def reopen(self, inode: int, target: OpenFile) -> OpenFile:
         """Returns the kernel's open file for one that a tree has reopened. Release 0.3.0 kept no drafts and

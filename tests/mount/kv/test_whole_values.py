@@ -11,6 +11,8 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
@@ -491,6 +493,40 @@ def test_drafts_and_readers_of_keys_go_on_under_a_successor(site, whose, event):
             os.write(writer, b"b\n")
     assert (site.history(emptied), site.history(new)) == ([OLD, b"b\n"], [b"b\n"])
     assert site.history(written) in ([OLD, AB], [OLD, A, AB])  # its timer may have come first
+
+
+def freeze(host):
+    time.sleep(0.1)
+    os.kill(host.pid, signal.SIGSTOP)
+    time.sleep(2.5)
+    os.kill(host.pid, signal.SIGCONT)
+
+
+@long_only
+@pytest.mark.parametrize(
+    ("site", "whose", "event"),
+    [
+        ("alone", "host", Mount.restart),
+        ("alone", "host", freeze),
+        ("client", "host", Mount.restart),
+        ("client", "member", Mount.restart),
+    ],
+    indirect=["site"],
+)
+def test_a_truncation_waits_for_a_sendfile_that_waits_for_the_daemon(site, whose, event):
+    path = site.fresh()
+    with ThreadPoolExecutor() as pool, opened(os.devnull, os.O_WRONLY) as sink:
+        disturbance = pool.submit(event, getattr(site, whose))
+        while not disturbance.done():
+            with opened(path) as reader:
+                truncation = pool.submit(os.open, path, REPLACE)
+                time.sleep(0.25)
+                os.listxattr(reader)  # no cache answers it
+                sent = os.sendfile(sink, reader, 0, 99)
+            with open(truncation.result(), "wb") as writer:
+                writer.write(OLD)
+            assert sent == len(OLD)
+        disturbance.result()
 
 
 @long_only
