@@ -295,7 +295,7 @@ def test_with_a_certificate_policies_decide(etcd, tmp_path):
     assert ann("kv/range", key="app/a", range_end="app/b")["count"] == "1"
     assert "code" not in ann("kv/put", key="drop/a", value="x" * 100_000)
     assert "too large" in etcd("auth/authenticate", name="ann", password="x" * 17_000)["message"]
-    assert "key" in ann("lock/lock", name="app/lock")
+    held = ann("lock/lock", name="app/lock", lease=ann("lease/grant", TTL=600)["ID"])["key"]
     for path, request in [
         ("kv/range", {"key": "other"}),
         ("kv/range", {"key": "app/", "range_end": "app0"}),  # a rule denies one of its keys
@@ -311,6 +311,19 @@ def test_with_a_certificate_policies_decide(etcd, tmp_path):
         ("election/observe", {"name": "vote"}),
     ]:
         assert ann(path, **request).get("code") == 7, (path, request)
+
+    def contenders():
+        return ann("kv/range", key="app/lock/", range_end="app/lock0").get("kvs", [])
+
+    for path in ("election/campaign", "lock/lock"):  # a recheck ends the first, and its turn the second
+        other = etcd("auth/authenticate", name="ann", password="word")["token"]
+        with etcd.post(path, {"name": "app/lock"}, headers={"Authorization": other}) as waiting:
+            assert wait_for(lambda: len(contenders()) == 2, 30)
+            mount.aspen("secrets", "write", "auth/token/revoke", f"token={other}")
+            if path == "lock/lock":
+                ann("lock/unlock", key=held)
+            assert json.load(waiting.getresponse()).get("code") == 16
+    assert wait_for(lambda: not contenders(), 30)
 
     create = {"create_request": {"key": "app/a"}}
     with etcd.post("watch", create, headers={"Authorization": token}) as watch, watch.getresponse() as lines:

@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 SESSIONS_MAX: Final = 1024  # of one member
 TOKEN_SESSIONS_MAX: Final = 256  # of one holder on one member, so that it cannot lock the others out
 CHECK_S: Final = rechecks.PERIOD_S
-_CERTIFICATE_S: Final = 5.0  # between two checks of each certificate
+_CERTIFICATE_ROUNDS: Final = 2  # of rechecks, for one check of each certificate
 _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
 _UNSENT_BYTES: Final = 256 * KIB
 
@@ -83,6 +83,7 @@ class ClientServer:
         self._contact: tuple[Any, ...] = ()  # as the clients have it
         self._access = resources.part(AccessCore)
         self._connected = OpenSession(self._check_channels, self._send_elsewhere)  # stands for all channels
+        self._rounds, self._certificates_due = 0, trio.Event()
         port.accept_clients(self._greeted)
 
     async def run(self) -> None:
@@ -96,7 +97,7 @@ class ClientServer:
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
             self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
-            await repeat(_CERTIFICATE_S, self._check_certificates)
+            await repeat(0, self._check_certificates)
 
     # --- admission ---
 
@@ -225,7 +226,9 @@ class ClientServer:
 
     async def _check_channels(self) -> None:
         contact, former = self.contact(), self._contact
-        self._contact = contact
+        self._contact, self._rounds = contact, self._rounds + 1
+        if not self._rounds % _CERTIFICATE_ROUNDS:
+            self._certificates_due.set()
         for key, channel in list(self._channels.items()):
             if contact != former:
                 channel.notify((Notice.CONTACT, *contact))
@@ -248,7 +251,9 @@ class ClientServer:
                 self._tasks.start_soon(self._renew, key, channel.session.grant)
 
     async def _check_certificates(self) -> None:
-        """Ends the access of revoked certificates. It is slow, and must not delay `check_tokens`."""
+        """Ends the access of revoked certificates when a round asks for it. It is too slow to run in one."""
+        await self._certificates_due.wait()
+        self._certificates_due = trio.Event()
         for channel in list(self._channels.values()):
             attach = channel.attach
             try:

@@ -3,8 +3,9 @@ Cluster, Maintenance and Auth.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
@@ -23,6 +24,20 @@ VERSION: Final = "3.5.0"  # of etcd's API; clients choose paths and features by 
 REQUEST_BYTES_MAX: Final = 2 * MIB  # of a message, as in etcd; the store's own limits are lower
 _TTL_S_MIN: Final = 2  # a shorter lease is granted this long, as by etcd
 _WITHOUT_TOKEN: Final = ("Authenticate", "AuthStatus")
+_WAITING: Final = ("Lock", "Campaign")
+_AGAIN_S: Final = 1.0  # after a recheck without a majority
+
+
+async def _first_of(*works: Coroutine[Any, Any, Any]) -> Any:
+    """Returns or raises what the first to end does, and cancels the others. In a tie, their order decides."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class EtcdApi:
@@ -36,7 +51,7 @@ class EtcdApi:
         self._logins = CertificateLogins(link) if self.is_checked else None
         keys = KeyService(link)
         locks = LockService(link, keys)
-        self._handlers: dict[str, Callable[[Any], Any]] = {
+        self._handlers: dict[str, Callable[..., Any]] = {
             "Range": keys.range,
             "Put": keys.put,
             "DeleteRange": keys.delete_range,
@@ -85,9 +100,24 @@ class EtcdApi:
                 return pb.AuthenticateResponse(header=await self._header(), token=token)
             if method not in _WITHOUT_TOKEN:
                 await caller.check(rights.needs(method, request))
+            if method in _WAITING and self.is_checked:
+                return await self._contend(method, request, caller)
             return await self._handlers[method](request)
         except errors.AspenError as error:
             raise translate(error) from None
+
+    async def _contend(self, method: str, request: Any, caller: EtcdCaller) -> Any:
+        """Waits for a lock or an election. A caller that loses its rights meanwhile loses its place."""
+        needs = list(rights.needs(method, request))
+
+        async def keep_checking() -> None:
+            while True:
+                with suppress(errors.ClusterError):  # nobody wins without a majority, so it keeps its place
+                    await caller.keep_checking(needs)
+                await asyncio.sleep(_AGAIN_S)
+
+        confirm = partial(caller.check, needs, is_repeated=True)
+        return await _first_of(self._handlers[method](request, confirm), keep_checking())
 
     async def stream(self, method: str, request: Any, send: Callable[[Any], Any], caller: EtcdCaller) -> None:
         """Awaits `send` for each response of a method that has a stream of them. Raises EtcdError.
@@ -110,20 +140,15 @@ class EtcdApi:
             await self._link.lost_leader.wait()
             raise no_leader()
 
-        tasks = [asyncio.create_task(forward())]
+        works = [forward()]
         if self.is_checked:
-            tasks.append(asyncio.create_task(caller.keep_checking(needs)))
+            works.append(caller.keep_checking(needs))
         if caller.needs_leader:
-            tasks.append(asyncio.create_task(require_leader()))
+            works.append(require_leader())
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            done.pop().result()
+            await _first_of(*works)
         except errors.AspenError as error:
             raise translate(error) from None
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _header(self) -> Any:
         return self._link.header((await self._link.refresh_view())["revision"])

@@ -5,7 +5,7 @@ libraries use the same keys, so their locks and these exclude each other.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from aspenfs.features.etcd.service.watches import watch
 from aspenfs.state_machine.types import prefix_end
 
 _SESSION_TTL_MS: Final = 60_000  # of the lease that a contender without one gets, as in etcd
+Confirm = Callable[[], Awaitable[None]]  # raises if the caller has lost its rights
 
 
 def _created_at(key: bytes, revision: int) -> Any:
@@ -34,16 +35,16 @@ class LockService:
     def __init__(self, link: DaemonLink, keys: KeyService) -> None:
         self._link, self._keys = link, keys
 
-    async def lock(self, request: Any) -> Any:
-        header, own = await self._contend(request.name, request.lease, b"")
+    async def lock(self, request: Any, confirm: Confirm | None = None) -> Any:
+        header, own = await self._contend(request.name, request.lease, b"", confirm)
         return pb.LockResponse(header=header, key=own.key)
 
     async def unlock(self, request: Any) -> Any:
         response = await self._keys.delete_range(pb.DeleteRangeRequest(key=request.key))
         return pb.HeaderResponse(header=response.header)
 
-    async def campaign(self, request: Any) -> Any:
-        header, own = await self._contend(request.name, request.lease, request.value)
+    async def campaign(self, request: Any, confirm: Confirm | None = None) -> Any:
+        header, own = await self._contend(request.name, request.lease, request.value, confirm)
         return pb.CampaignResponse(header=header, leader=own)
 
     async def proclaim(self, request: Any) -> Any:
@@ -78,7 +79,9 @@ class LockService:
             after = revision or found.header.revision
             revision = await self._next_change(after, key=prefix, range_end=prefix_end(prefix))
 
-    async def _contend(self, name: bytes, lease: int, value: bytes) -> tuple[Any, Any]:
+    async def _contend(
+        self, name: bytes, lease: int, value: bytes, confirm: Confirm | None
+    ) -> tuple[Any, Any]:
         """Waits until the caller's key is the oldest, and returns a header and its LeaderKey. A caller that
         leaves meanwhile gives up its place.
         """
@@ -98,13 +101,13 @@ class LockService:
 
         try:
             own = await own_key()
-            return await self._wait_for_turn(own), own
+            return await self._wait_for_turn(own, confirm), own
         except BaseException:
             with suppress(errors.AspenError, EtcdError):  # then the key ends with its lease
                 await self._withdraw(await own_key())
             raise
 
-    async def _wait_for_turn(self, own: Any) -> Any:
+    async def _wait_for_turn(self, own: Any, confirm: Confirm | None) -> Any:
         while True:
             found = await self._first(own.name, pb.SortOrder.DESCEND, max_create_revision=own.rev - 1)
             if not found.kvs:
@@ -112,6 +115,8 @@ class LockService:
             await self._next_change(
                 found.header.revision, key=found.kvs[0].key, filters=[pb.FilterType.NOPUT]
             )
+            if confirm:
+                await confirm()
         if not (await self._keys.txn(pb.TxnRequest(compare=[_created_at(own.key, own.rev)]))).succeeded:
             raise EtcdError(StatusCode.UNKNOWN, "mutex: session is expired")
         return found.header

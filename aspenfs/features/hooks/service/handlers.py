@@ -68,6 +68,10 @@ class HookHandlers:
                 account = await self._beside(
                     self._threads, command[0], partial(program.account_for, command[0], user)
                 )
+                if self._secrets.local.subject(account.entry.pw_uid).identity.person.is_disabled:
+                    raise errors.NotPermitted(
+                        f"the identity of the user {user!r} is disabled: name another user in {self._path}"
+                    )
                 return partial(program.run, command, account, hook.timeout_s, self._mountpoint)
             case Webhook():
                 return partial(_within, hook.timeout_s, partial(webhook.post, await self._endpoint(handler)))

@@ -14,10 +14,11 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from aspenfs import errors
-from aspenfs.features.hooks.core.declaration import Forward
+from aspenfs.features.hooks.core.declaration import Exec, Forward
 from aspenfs.features.hooks.service import forward, forward_receiver, handlers, host_file, program, webhook
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.secrets.people import Place
 
 
 @in_trio
@@ -144,3 +145,17 @@ def test_a_ticket_has_a_limited_number_of_connections() -> None:
         assert b"connections at most" in extra.send.await_args.args[0][0]
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@in_trio
+async def test_no_program_runs_as_a_disabled_user_even_on_a_sealed_node(tmp_path) -> None:
+    at, file = await Place().start(), tmp_path / "hooks.toml"
+    file.write_text('[[exec]]\nprogram = "/bin/true"\nuser = "daemon"\n')
+    file.chmod(0o600)
+    resources = Mock(status=lambda: {"mountpoint": "/m"}, options={"hooks": str(file)})
+    subject, hook = handlers.HookHandlers(resources, at.core, Mock()), Mock(handler=Exec(("/bin/true",)))
+    await subject.prepare(hook, forward.ForwardLink())
+    await at.entity("daemon", disabled=True)
+    await at.core.close()
+    with pytest.raises(errors.NotPermitted, match="'daemon' is disabled"):
+        await subject.prepare(hook, forward.ForwardLink())
