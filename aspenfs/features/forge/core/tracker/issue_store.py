@@ -124,7 +124,18 @@ class IssueStore:
             name = self.repository.settings.name
             raise errors.NotFound(f"{name} has no {kind} {number}: see {item.kind} {number}")
         updated_ns, comment_count, _ = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
-        return item._replace(comment_count=comment_count, updated_ns=updated_ns)
+        return item._replace(
+            comment_count=comment_count, updated_ns=updated_ns, assignees=self.assignees(item)
+        )
+
+    def assignees(self, stored: TrackerItem) -> tuple[str, ...]:
+        """Returns the present names of a stored item's assignees. They were written with its last event."""
+        names = self.repository.former_names
+        if not stored.assignees or not names.latest_ns:
+            return stored.assignees
+        event = self.store.get(self.key(rows.EVENT, stored.number) + stored.event_count.to_bytes(4))
+        named_ns = ItemEvent(*unpack(event.value)).created_ns if event else stored.created_ns
+        return tuple(sorted({str(names.follow(name, named_ns)) for name in stored.assignees}))
 
     def body(self, number: int) -> str:
         return self._value(rows.BODY, number).decode()

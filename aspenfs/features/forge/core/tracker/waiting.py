@@ -15,7 +15,7 @@ from aspenfs.features.forge.core.branch_protection import rules_of
 from aspenfs.features.forge.core.policy import allows
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.core.tracker.issue_store import listing_of, read_item, read_thread
+from aspenfs.features.forge.core.tracker.issue_store import IssueStore, listing_of, read_item, read_thread
 from aspenfs.features.forge.core.tracker.items import KINDS, OPEN, PATCH, REQUEST_CHANGES, TrackerItem
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
@@ -44,7 +44,7 @@ class WaitingItem(NamedTuple):
 
 class _Summary(NamedTuple):
     item: TrackerItem  # with its latest revision only
-    authors: frozenset[str]  # of all revisions
+    authors: frozenset[tuple[str, int]]  # of all revisions, with their times
     open_threads: int
 
 
@@ -96,6 +96,10 @@ class WaitingIndex:
         found: dict[str, list[WaitingItem]],
     ) -> None:
         settings, name = repository.settings, who.name
+        issues, latest_ns = IssueStore(repository), repository.former_names.latest_ns
+
+        def was(author: str, time_ns: int) -> bool:
+            return who.was(author, time_ns) if time_ns < latest_ns else author == name
 
         @cache
         def is_reviewer(ref: bytes) -> bool:
@@ -105,12 +109,12 @@ class WaitingIndex:
         for count, (item, authors, open_threads) in enumerate(summaries, 1):
             current = {one.author: one.verdict for one in item.reviews if one.commit == item.head}
             objectors = tuple(author for author, verdict in current.items() if verdict == REQUEST_CHANGES)
-            groups = [ASSIGNED] if name in item.assignees else []
-            if name in authors:
+            groups = [ASSIGNED] if name in issues.assignees(item) else []
+            reviewed = {one.commit for one in item.reviews if was(one.author, one.created_ns)}
+            if any(was(*author) for author in authors):
                 groups += [MEND] if objectors or open_threads else []
-            elif item.kind == PATCH and name not in current:
-                has_reviewed = any(one.author == name for one in item.reviews)
-                groups += [REVIEW] if has_reviewed or is_reviewer(item.ref) else []
+            elif item.kind == PATCH and item.head not in reviewed:
+                groups += [REVIEW] if reviewed or is_reviewer(item.ref) else []
             for group in groups:
                 since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
                 facts = item.number, item.kind, item.title, item.author, since_ns
@@ -148,7 +152,7 @@ class WaitingIndex:
             threads = self._store.range(rows.THREAD + item_id, prefix_end(rows.THREAD + item_id))
             summaries[number] = _Summary(
                 item._replace(revisions=item.revisions[-1:], labels=(), marks=()),
-                frozenset(one.author for one in item.revisions),
+                frozenset((one.author, one.created_ns) for one in item.revisions),
                 sum(read_thread(row.value).state == OPEN for _, row in threads),
             )
         else:
