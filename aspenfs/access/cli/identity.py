@@ -161,6 +161,21 @@ def link(settings: GlobalOptions, name: str, aliases: tuple[str, ...]) -> None:
     click.echo(f"{name} is {_printable(', '.join(_aliases(_entity(settings, id_))))}")
 
 
+@identity.command()
+@click.argument("who")
+@click.pass_obj
+def inherit(settings: GlobalOptions, who: str) -> None:
+    """Give WHO, or @GROUP, the paths that policies build from a name that had another owner.
+
+    It gets all that the former owner has left there.
+    """
+    kind = "group" if who.startswith("@") else "entity"
+    if not (found := _lookup(settings, kind, name=who[1:]) if kind == "group" else _entity(settings, who)):
+        raise Failure(f"there is no group {who[1:]!r}")
+    _edit(settings, kind, name=found["name"], inherit=True)
+    click.echo(f"{found['name']} has the paths that policies build from its names")
+
+
 def _edit(settings: GlobalOptions, kind: str, **changes: Any) -> str:
     """Changes or creates an entity or a group in one transaction, and returns its id."""
     with new_request("no handler"):

@@ -9,8 +9,10 @@ from dataclasses import replace
 from typing import Any
 
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject
+from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.access.core.identity.index import IdentityIndex, generated_name
 from aspenfs.access.core.identity.people import CACHE_NS, PEOPLE_KEPT, Accounts
+from aspenfs.access.core.identity.reused_names import withholding
 from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.logins.users import UnixUser, identity_by_rules
 from aspenfs.access.core.policies import denials
@@ -69,9 +71,11 @@ class LocalSubjects:
         entity = self._index.of_account(uid, name)
         is_linked = bool(entity and self._index.account_of(entity))
         person, limit = self._person(entity, is_linked, [*groups, str(gid)]), None
+        linked = person
         if entity and not is_linked:
             linked = self._person(entity, True, [])
             limit = Acl(map(self._policy, linked.policies), linked.name, linked.values)
+        person = withholding(person, person.name_for(known.entity), linked.values, FormerNames(self._index))
         known = replace(known, entity=person.name_for(known.entity), person=person)
         held = map(self._policy, (*known.policies, *person.policies))
         return known, Acl(held, known.entity, person.values, limit)

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import routes
-from aspenfs.access.core.audit.acts import ActRecorder
+from aspenfs.access.core.audit.acts import ActRecorder, Overflow, is_access_control
 from aspenfs.access.core.audit.details import rights_in
 from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject, decide
@@ -66,7 +66,7 @@ class CallerCredentials(NamedTuple):
 class OpenSession(NamedTuple):
     """Access that outlasts a request. `service/rechecks.py` calls `check`, and `end` with its error."""
 
-    check: Callable[[], Awaitable[None]]
+    check: Callable[[], Awaitable[object]]
     end: Callable[[errors.AspenError], None]
 
 
@@ -188,7 +188,7 @@ class AccessCore:
             return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
         else:
             shown = path
-        with self._entry(caller, operation, shown) as entry:
+        with self._entry(caller, operation, shown, audit=self._trail_for(path)) as entry:
             if path in _SEALED:
                 response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
             else:
@@ -216,10 +216,20 @@ class AccessCore:
     async def _admission(
         self, caller: CallerCredentials, operation: SecretsOperation, path: str
     ) -> AuditScope:
-        """Returns the record of a request to another tree. The forge records the outcome itself."""
-        if path.partition("/")[0] == "forge":
-            return self._entry(caller, operation, path, audit=self.acts)
-        return self._entry(caller, operation, (await self.opened().path_hashes.load())(path))
+        """Returns the record of a request to another tree."""
+        hashed = await self.opened().path_hashes.load()
+        return self._entry(caller, operation, hashed(path), audit=self._trail_for(path))
+
+    def _trail_for(self, path: str) -> Audit:
+        """Returns the trail of secrets, or another if that is full and must not block a request to `path`."""
+        try:
+            self.audit.check_room()
+        except (errors.NoSpace, errors.Unavailable):
+            if path.partition("/")[0] in ("forge", "forge-account"):  # the forge records the outcome itself
+                return self.acts
+            if is_access_control(path):
+                return Overflow(self.acts, is_own=path.endswith("-self"))
+        return self.audit
 
     def _record(self, decision: Decision) -> None:
         """Writes a decision to its audit trail. Only a token's allowed request fails if that is full."""
@@ -342,7 +352,9 @@ class AccessCore:
         authorizer = Authorizer(
             identity,
             await opened.policies.acl(identity),
-            lambda operation, path: self._entry(who, operation, hashed(path), identity),
+            lambda operation, path: self._entry(
+                who, operation, hashed(path), identity, self._trail_for(path)
+            ),
             partial(self.request, caller, barrier=False),  # the VFS has waited for the store
         )
         return self._authorizers.keep(caller, authorizer, revision)
@@ -358,8 +370,21 @@ class AccessCore:
             identity = await self._identify(opened, caller, entry)
             return await self._authorizer(opened, identity)
 
+    async def readmit(self, token: str, remote: str, path: str) -> "Authorizer":
+        """Repeats `admit` for a running request. It consumes no use, and records only a refusal."""
+        opened, caller = await self._prepared(), CallerCredentials(remote=remote)
+        with self._entry(caller, SecretsOperation.READ, path, audit=self.acts) as entry:
+            identity = await opened.tokens.authenticate(token, remote, is_use=False, entry=entry, spent=True)
+            return await self._authorizer(opened, identity)
+
     async def admit_person(
-        self, find: Callable[[People], Awaitable[Person]], proof: str, caller: CallerCredentials, path: str
+        self,
+        find: Callable[[People], Awaitable[Person]],
+        proof: str,
+        caller: CallerCredentials,
+        path: str,
+        *,
+        is_repeated: bool = False,
     ) -> "Authorizer":
         """Admits, like `admit`, an entity that another program has authenticated, such as sshd by a key.
 
@@ -367,7 +392,8 @@ class AccessCore:
         accessor. Raises Sealed, and AccessDenied if `find` returns NOBODY or a disabled entity.
         """
         opened = await self._prepared()
-        with await self._admission(caller, SecretsOperation.READ, path) as entry:
+        asked = caller, SecretsOperation.READ, path
+        with self._entry(*asked, audit=self.acts) if is_repeated else await self._admission(*asked) as entry:
             person = await find(opened.people)
             known = CallerIdentity(
                 name=proof, entity=person.name, token=proof, remote=caller.remote, person=person
@@ -427,8 +453,9 @@ class AccessCore:
     async def revoke_own(self, identity: CallerIdentity) -> None:
         """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""
         opened, update = self.opened(), SecretsOperation.UPDATE
-        path = (await opened.path_hashes.load())("auth/token/revoke-self")
-        with self._entry(CallerCredentials(remote=identity.remote), update, path, identity):
+        caller = CallerCredentials(remote=identity.remote)
+        with await self._admission(caller, update, "auth/token/revoke-self") as entry:
+            entry.identified(identity)
             await opened.tokens.handle(SecretsRequest(update, "revoke-self", {}, identity))
 
 
@@ -436,6 +463,7 @@ async def _user_identity(
     opened: UnsealedCore, uid: int, gid: int, pid: int | None, host: str
 ) -> CallerIdentity:
     known, person = await opened.users.identify(uid, gid, pid, host), await opened.people.of_user(uid, gid)
+    person = opened.people.called(person, known.entity)
     return known if person is NOBODY else replace(known, entity=person.name_for(known.entity), person=person)
 
 

@@ -1,11 +1,12 @@
-"""The loop that rechecks all open sessions: lasting HTTP requests, client mounts, and etcd's streams.
+"""The loop that rechecks all open sessions: lasting requests of HTTP, git and etcd, and client mounts.
 
 A token can expire without any change of the store, so the loop goes by the clock. Entrances that decide each
 request, read and write anew need no session.
 """
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Final, NoReturn
 
 import trio
@@ -58,15 +59,24 @@ async def catch_up(core: AccessCore) -> None:
 
 async def hold(core: AccessCore, check: Callable[[], Awaitable[None]]) -> NoReturn:
     """Keeps a session open until it is cancelled. Raises the error that ends the session."""
-    causes, ended = list[errors.AspenError](), trio.Event()
+    async with lasting(core, check):
+        await trio.sleep_forever()
+
+
+@asynccontextmanager
+async def lasting(core: AccessCore, check: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+    """Runs its block as a session. If that is ended, it cancels the block and raises the cause."""
+    causes = list[errors.AspenError]()
 
     def end(cause: errors.AspenError) -> None:
         causes.append(cause)
-        ended.set()
+        scope.cancel()
 
-    core.sessions.add(session := OpenSession(check, end))
-    try:
-        await ended.wait()
-    finally:
-        core.sessions.remove(session)
-    raise causes[0]
+    with trio.CancelScope() as scope:
+        core.sessions.add(session := OpenSession(check, end))
+        try:
+            yield
+        finally:
+            core.sessions.remove(session)
+    if scope.cancelled_caught:
+        raise causes[0]

@@ -37,6 +37,7 @@ class Served:
         add_to(site, self.service)
         self._app = Router(routes(self.service), default=site)
         self.answered, self.gone = trio.Event(), trio.Event()
+        self.is_stalled = False  # the client neither reads an answer of success nor ends a POST
 
     async def __call__(self, address: Any, body: Any = None, **headers: Any) -> Any:
         """The status and the body, as one text that ends with "[cut]" if the answer has no end."""
@@ -55,7 +56,10 @@ class Served:
             "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
             "state": {"client": SimpleNamespace(peer=HttpPeer(uid=0, gid=0))},
         }
-        incoming, sent = [{"type": "http.request", "body": body or b""}], []
+        incoming, sent = (
+            [{"type": "http.request", "body": body or b"", "more_body": self.is_stalled and bool(body)}],
+            [],
+        )
 
         async def receive() -> Any:
             if incoming:
@@ -66,6 +70,8 @@ class Served:
         async def send(message: Any) -> None:
             sent.append(message)
             self.answered.set()
+            if self.is_stalled and body is None and sent[0]["status"] == 200:
+                await self.gone.wait()
 
         await self._app(scope, receive, send)
         self.headers = dict(sent[0]["headers"])

@@ -97,14 +97,14 @@ def test_acts_of_administration_are_recorded_without_their_credentials(site, tmp
     for command in ("forge create old", "forge set old --reader anonymous", f"backup {tmp_path}/backup"):
         aspen(command)
     site.admin.call("forge.delete", name="old")
-    records = [json.loads(line) for line in aspen("audit tail --trail admin -n 6").splitlines()]
+    records = [json.loads(line) for line in aspen("audit tail --trail admin -n 12").splitlines()]
     expected = "ticket.create ticket.revoke forge.create forge.set backup forge.delete"
     assert [(one["act"], one["uid"], one["result"]) for one in records] == [
-        (act, 0, "ok") for act in expected.split()
+        (act, 0, result) for act in expected.split() for result in ("begun", "ok")
     ]
-    assert records[3]["details"]["readers"] == ["anonymous"]
+    assert records[7]["details"]["readers"] == ["anonymous"]
     assert ticket not in json.dumps(records)
-    assert len(aspen("audit tail --path forge/old").splitlines()) == 3
+    assert len(aspen("audit tail --trail admin --path forge/old").splitlines()) == 6
     assert aspen("audit hash topics/t/publish").startswith("hmac-sha256:")
     assert "forge.delete" in aspen("audit search root --since 1h")
     assert "no records" in aspen("audit search root --until 2001-01-01")

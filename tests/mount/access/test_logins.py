@@ -242,7 +242,13 @@ def test_a_person_logs_in_by_password_and_in_a_browser(server, host, issuer):
     server.write("sys/auth/userpass", type="userpass")
     server.write("auth/userpass/users/ann", password=" two words ")
     assert "ann" in json.loads(host.aspen(*login, "--user", "ann", "--json", stdin=b" two words \n"))["name"]
-    for words in ("link ann userpass:annn", "unlink userpass:annn", "link ann userpass:Ann", "disable ann"):
+    for words in (
+        "link ann userpass:annn",
+        "unlink userpass:annn",
+        "link ann userpass:Ann",
+        "inherit ann",
+        "disable ann",
+    ):
         server.mount.aspen("identity", *words.split())
     assert "is disabled" in host.refused(*login, "--user", "Ann", stdin=b" two words \n")
 

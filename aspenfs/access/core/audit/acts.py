@@ -22,6 +22,7 @@ SECRETS, ACTIVITY, ADMIN = TRAILS = ("secrets", "activity", "admin")
 REPEAT_NS: Final = 10_000_000_000  # one fetch makes several requests, or opens hundreds of files
 _REPEATS_KEPT: Final = 4096
 _PATH_CHARS_MAX: Final = 512
+BEGUN: Final = "begun"  # the result in the record that precedes an act of root
 
 # A new method of these families is recorded, unless `_READING` has its verb.
 _ADMINISTRATION: Final = re.compile(
@@ -34,6 +35,12 @@ _READING: Final = re.compile(
 )
 _READING_WITHOUT: Final = {"policy": "text", "keep": "retention_ms", "schedule": "schedule"}
 _FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "export": "exports"}
+_ACCESS_CONTROL: Final = re.compile(
+    r"(identity|auth/unix|sys/(auth|policy|policies/acl|seal|(leases/)?revoke[^/]*))(/.*)?"
+    r"|auth/token/(accessors|lookup-accessor|revoke.*)"
+    r"|auth/.+/(roles?|users|certs|crls)(/[^/]+(/policies|/password|/secret-id(-accessor)?/destroy)?)?"
+)
+_GIVES_CREDENTIALS: Final = re.compile(r"auth/(token/create.*|.+/(login(/.*)?|(custom-)?secret-id|role-id))")
 
 
 class ActTrail(Protocol):
@@ -42,7 +49,7 @@ class ActTrail(Protocol):
 
 
 class ActRecorder:
-    """Writes records to the trails ACTIVITY and ADMIN. Only root and `owner` can fill the latter.
+    """Writes records to the trails ACTIVITY and ADMIN. Only administrators can fill the latter.
 
     It is also the `Audit` for authenticating a caller whose act is recorded later: that keeps only refusals.
     """
@@ -62,16 +69,17 @@ class ActRecorder:
         details = details_of(act.params, bytes_max=DETAILS_BYTES_MAX if result == OK else SHORT_BYTES_MAX)
         access = access._replace(remote=known.remote, act=act.name, details=details)
         is_root = known.uid in (0, self._owner) or decision.subject.acl.is_root
-        self._offer(act.trail if is_root else ACTIVITY, access.by(known))
+        if is_root or result != BEGUN:
+            self.offer(act.trail if is_root else ACTIVITY, access.by(known))
 
     def check_room(self) -> None:
         pass
 
     def write(self, access: AuditRecord) -> None:
         if access.result != OK:
-            self._offer(ACTIVITY, access)
+            self.offer(ACTIVITY, access)
 
-    def _offer(self, trail: str, access: AuditRecord) -> None:
+    def offer(self, trail: str, access: AuditRecord) -> None:
         is_change = access.result == OK and access.details and access.operation != SecretsOperation.READ
         if trail == ACTIVITY and not is_change:
             same, now_ns = access._replace(revision=0, pid=None), self._clock.monotonic_ns()
@@ -80,6 +88,29 @@ class ActRecorder:
             self._recent.keep(same, now_ns + REPEAT_NS, 1 + len(access.details) // _PATH_CHARS_MAX)
         if trail in self.trails:
             self.trails[trail].offer(access)
+
+
+class Overflow:
+    """The `Audit` for `is_access_control` while the trail of secrets is full.
+
+    Everybody can be refused, or revoke the token that `is_own`, so those records stay out of ADMIN.
+    """
+
+    place: Final = ""
+
+    def __init__(self, acts: ActRecorder, *, is_own: bool) -> None:
+        self._acts, self._is_own = acts, is_own
+
+    def check_room(self) -> None:
+        pass
+
+    def write(self, access: AuditRecord) -> None:
+        self._acts.offer(ADMIN if access.result == OK and not self._is_own else ACTIVITY, access)
+
+
+def is_access_control(path: str) -> bool:
+    """Whether a path of Vault's API administers rights, and yields neither a secret nor a token."""
+    return bool(_ACCESS_CONTROL.fullmatch(path) and not _GIVES_CREDENTIALS.fullmatch(path))
 
 
 def by_process(subject: Subject, pid: int | None) -> Subject:
@@ -118,5 +149,8 @@ def administering(subject: Subject, method: str, params: Mapping[str, Any]) -> I
     path = f"{_FOLDERS[family]}/{name}" if family in _FOLDERS and isinstance(name, str) else "cluster"
     if verb == "policy":  # other texts, such as a hook's, can hold a password
         params = {"policy": params["text"]}
-    with recorded(subject, path.removesuffix(".git"), Act(ADMIN, method, params)):
+    path, act = path.removesuffix(".git"), Act(ADMIN, method, params)
+    # The daemon may be killed after the commit, and before the record of the outcome.
+    Decision(False, subject, SecretsOperation.UPDATE, path, act=act._replace(error=BEGUN)).record()
+    with recorded(subject, path, act):
         yield

@@ -9,6 +9,7 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.index import TOKEN, UNIX
 from aspenfs.access.core.identity.people import ALIAS_CHARS_MAX, NAME_BYTES_MAX
+from aspenfs.access.core.identity.reused_names import inheriting
 from aspenfs.access.core.identity.rows import (
     ENTITY,
     GROUP,
@@ -167,6 +168,7 @@ class IdentityEditor:
                         f"rename it with `aspen secrets write identity/entity/id/{holder.id} name=NAME`"
                     )
                 await self.merge(merge)
+        await self._inherit(ENTITY, id_, data, by)
         return SecretsResponse(data={"id": id_})
 
     async def edit_group(self, data: JSON, by: Subject) -> SecretsResponse:
@@ -193,7 +195,13 @@ class IdentityEditor:
             former = (await self._existing(GROUP, id_)).aliases
             wanted["id"] = former[0].id if former else ""
             await self.write_alias(GROUP, _permitted(by, "group-alias", wanted))
+        await self._inherit(GROUP, id_, data, by)
         return SecretsResponse(data={"id": id_})
+
+    async def _inherit(self, kind: str, id_: str, data: JSON, by: Subject) -> None:
+        if fields.boolean(data, "inherit", False):
+            metadata = inheriting(await self._existing(kind, id_), self._rows.former_names)
+            await self.write(kind, _permitted(by, kind, {"id": id_, "metadata": metadata}))
 
     async def _write_named(self, kind: str, name: str, **data: Any) -> str:
         """Changes or creates the entity or group `name`, and returns its id."""
@@ -288,7 +296,7 @@ def check_fields(data: JSON) -> None:
     for name in (name for name, value in data.items() if value is not None):
         if name.endswith("metadata"):
             _metadata(data, name)
-        elif name == "disabled":
+        elif name in ("disabled", "inherit"):
             fields.boolean(data, name)
         else:
             (fields.texts if name in ("policies", "aliases") or "_ids" in name else fields.text)(data, name)

@@ -13,6 +13,7 @@ from aspenfs.access.core.decision import Subject
 from aspenfs.access.core.identity.edits import IdentityEditor, check_fields
 from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import NAME_BYTES_MAX
+from aspenfs.access.core.identity.reused_names import withheld_values
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityAlias, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.mounts import EngineMount, MountTable
@@ -75,15 +76,15 @@ class IdentityEngine:
     async def _naming(
         self, kind: str, data: JSON, edit: Callable[[IdentityEditor], Awaitable[SecretsResponse]]
     ) -> SecretsResponse:
-        """Edits, and warns if a name passes to another owner. As in Vault, paths by name pass with it."""
+        """Edits, and warns if a name passes to another owner."""
         name = fields.text(data, "name", "")
         is_free, response = not self._id(kind, "name", name), await self._edit(edit)
-        listed = name.lower() if kind == ENTITY else f"@{name}"
-        if not is_free or self._rows.former_names.follow(listed, 0) == listed:
+        named = await self._rows.get(kind, self._id(kind, "name", name)) if is_free else None
+        if named is None or name not in withheld_values(named, self._rows.former_names).values():
             return response
         warning = (
-            f"another {kind} was called {name!r} before. Its roles do not pass on, but paths that policies "
-            f"build from the name do: check them with `aspen access show`, and move what was left there"
+            f"another {kind} was called {name!r} before, so paths that policies build from the name grant "
+            f"nothing: move what was left there, and run `aspen identity inherit {named.listed_name}`"
         )
         return replace(response, warnings=[warning]) if await self._has_paths_by_name(kind) else response
 

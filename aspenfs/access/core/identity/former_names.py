@@ -14,6 +14,7 @@ from aspenfs.access.core.identity.index import IdentityIndex, segment
 DELETED: Final = "deleted:"  # before the name of a deleted owner; no caller has such a name
 ALIAS: Final = "alias/"  # before another name by which tokens have denoted a deleted entity
 HOST: Final = "host/"  # before a given-up name that a group of the host had too
+USED: Final = "used/"  # before a given-up name that only templates have used, or before ACCESSOR/KEY
 _NAME_BYTES_MAX: Final = 256  # more than any name that is given up
 _LISTABLE: Final = re.compile(r"[^ ,]{1,99}")  # what a list of people accepts
 
@@ -52,6 +53,16 @@ class FormerNames:
             return None
         until = next((one for one in self.index.below("former", name) if int(one) > since_ns), "")
         return FormerOwner(self.index.one("former", name, until), int(until)) if until else None
+
+    def had_other_owner(self, name: str, id_: str) -> bool:
+        """Whether somebody has given `name` up who is not `id_`, and was not merged into it."""
+        for given_up in (name, USED + name):
+            former = FormerOwner("", 0)
+            while later := self.owner(given_up, former.until_ns):
+                former = later
+                if (self.index.one("merged", former.id) or former.id) != id_:
+                    return True
+        return False
 
     def follow(self, name: str, since_ns: int) -> str:
         """Returns what a name of that time has become: itself, an `OwnedName`, or one after `DELETED`."""

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 from aspenfs import errors
 from aspenfs.access.core.identity.former_names import ALIAS
 from aspenfs.access.core.identity.index import TOKEN, UNIX, generated_name
+from aspenfs.access.core.identity.reused_names import withheld_values, withholding
 from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.method import Login, LoginRefusal
 from aspenfs.access.core.logins.users import UnixUsers
@@ -65,7 +66,7 @@ class People:
         person = NOBODY
         if token.identity or token.entity not in ("", "root"):
             key = token.identity, "" if token.identity else token.entity, None
-            person = await self._cached(key, token.named_ns)
+            person = self.called(await self._cached(key, token.named_ns), token.entity)
         if token.creator and (not (creator := await self._entity(token.creator)) or creator.is_disabled):
             return replace(person, is_disabled=True)
         return person
@@ -85,6 +86,17 @@ class People:
         id_ = self._index.named(ENTITY, name[: NAME_BYTES_MAX + 1])
         person = await self._cached((id_, "", None)) if id_ else NOBODY
         return person if person.name.lower() == name.lower() else NOBODY
+
+    def called(self, person: Person, own: str) -> Person:
+        """Returns `person` for a caller whose token or rule has the name `own`, which may be a reused one."""
+        name = person.name_for(own)
+        if name in ("", "root") or (person.is_linked and name == person.name):
+            return person
+        revision, known = self._index.revision, self._known.get((person, name))
+        if known is None or known[0] != revision:
+            found = withholding(person, name, (person.limit or person).values, self._rows.former_names)
+            known = self._known.keep((person, name), (revision, 0, found))
+        return known[2]
 
     def is_local_user(self, entity: IdentitySubject) -> bool:
         """Whether this host has a user who belongs to the entity by its name."""
@@ -155,7 +167,7 @@ class People:
         return [group.id for name in names if (group := await self._rows.by_alias(GROUP, UNIX, name))]
 
     async def _person(self, entity: IdentitySubject, local_groups: Sequence[str]) -> Person:
-        values = template_values(entity)
+        values = template_values(entity) | withheld_values(entity, self._rows.former_names)
         is_named = entity.name != generated_name(ENTITY, entity.id)
         person = replace(_namesake(entity), is_linked=True, is_named=is_named, policies=entity.policies)
         return await self._with_groups(person, [*entity.groups, *local_groups], values)
@@ -164,7 +176,7 @@ class People:
         policies = set(person.policies)
         for group in (await self._rows.with_parents(direct)).values():
             policies.update(group.policies)
-            values |= template_values(group)
+            values |= template_values(group) | withheld_values(group, self._rows.former_names)
         return replace(person, policies=tuple(sorted(policies)), values=frozenset(values.items()))
 
     async def log_in(self, accessor: str, login: Login, *, may_take_name: bool = True) -> Person:

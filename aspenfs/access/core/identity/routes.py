@@ -32,10 +32,12 @@ ROUTES: Final = (
     ApiRoute("identity/entity/batch-delete", update=Fields("entity_ids")),
     ApiRoute("identity/entity/merge", update=_MERGE),
     # Vault lacks these two. They do the work of several routes, and need the rights for those.
-    ApiRoute("identity/entity/edit", update=Fields("name aliases"), admitted_as="identity/lookup/entity"),
+    ApiRoute(
+        "identity/entity/edit", update=Fields("name aliases inherit"), admitted_as="identity/lookup/entity"
+    ),
     ApiRoute(
         "identity/group/edit",
-        update=Fields("name policies add_ids remove_ids alias"),
+        update=Fields("name policies add_ids remove_ids alias inherit"),
         admitted_as="identity/lookup/group",
     ),
     ApiRoute("identity/lookup/entity", update=_LOOKUP),

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Final, TypeVar
 
 from aspenfs import errors, limits
-from aspenfs.access.core.identity.former_names import ALIAS, HOST, FormerNames, rows_giving_up
+from aspenfs.access.core.identity.former_names import ALIAS, HOST, USED, FormerNames, rows_giving_up
 from aspenfs.access.core.identity.index import CHANGED, TOKEN, UNIX, IdentityIndex, generated_name, segment
 from aspenfs.access.core.identity.ssh_keys import PersonalKey
 from aspenfs.access.core.storage import EngineStorage
@@ -42,6 +42,11 @@ class IdentityAlias:
     updated_ns: int
     metadata: Mapping[str, str] = field(default_factory=dict)  # from the last login
     custom_metadata: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def reusable_name(self) -> str:
+        """What stands for a user of userpass among former names; "" for an alias of another method."""
+        return f"{self.accessor}/{self.key}" if self.accessor.startswith("userpass_") else ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -255,7 +260,7 @@ class IdentityEdit:
             given_up: dict[str, bytes | None] = {}
             if (
                 former
-                and (names := self._given_up(former, wanted))
+                and (names := [*self._given_up(former, wanted), *self._unused(former, wanted)])
                 and await self._rows.index.reaches(FORMER_NAMES)
             ):
                 time_ns = max(self._rows.clock.time_ns(), latest_ns + 1)
@@ -290,6 +295,15 @@ class IdentityEdit:
         others = [alias.key for alias in former.aliases if alias.accessor in (UNIX, TOKEN)]
         others += [id_ for id_ in (former.id, *former.merged) if ":" in id_]  # those of AppRoles
         return [name, *(ALIAS + other for other in others)]
+
+    def _unused(self, former: IdentitySubject, wanted: IdentitySubject | None) -> list[str]:
+        """Returns the further names that a change takes from an entity's templates."""
+        lost = {alias.reusable_name for alias in former.aliases if not wanted or alias not in wanted.aliases}
+        for one in self._written.values() if lost else ():  # an alias that is moved takes its paths along
+            lost -= {alias.reusable_name for alias in one.aliases} if one else set()
+        if f"entity:{former.id}" in self._given_up(former, wanted):
+            lost.add(former.listed_name)
+        return [USED + name for name in sorted(lost) if name]
 
     async def _commit(self, changes: Mapping[str, bytes | None], expected: Mapping[str, int]) -> int:
         marks = dict.fromkeys((CHANGED,) if self._is_login else (CHANGED, _EDITED), b"")

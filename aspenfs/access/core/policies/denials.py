@@ -18,6 +18,7 @@ import msgpack
 from aspenfs import limits
 from aspenfs.access.core.identity.index import IDENTITY, generated_name
 from aspenfs.access.core.identity.people import template_values
+from aspenfs.access.core.identity.reused_names import INHERITED, withheld_values
 from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.policies import policy_store
 from aspenfs.access.core.policies.rules import DENY, AclRule
@@ -139,6 +140,11 @@ async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple
             rows[f"user/{user.name}"] = user.uid, user.gid, policies, user.hosts
     for holder in holders:
         values = sorted(item for item in template_values(holder).items() if item[0] in templated)
+        if templated:
+            values += sorted(
+                item for item in template_values(holder).items() if item[0].startswith(INHERITED)
+            )
+            values += [(template, "") for template in withheld_values(holder, identities.former_names)]
         if (policies := sorted(rules.keys() & holder.policies)) or values:
             rows[f"holder/{holder.id}"] = policies, values
     return (_USERS, _CHANGED if ".aliases." in templated else _EDITED), rows

@@ -30,6 +30,7 @@ _LEGACY: Final = {  # `policy = "write"`, from before there were capabilities
 _TEMPLATE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
 _BARE_CR: Final = re.compile(r"\r(?!\n)")
 _NAME, _ID = "identity.entity.name", "identity.entity.id"
+WITHHELD: Final = "withheld:"  # before a template, among a caller's values (`identity/reused_names.py`)
 _KNOWN: Final = re.compile(
     r"identity\.(entity|entity\.aliases\.[^.]+|groups\.(ids|names)\..+?)\.(id|name|metadata\..+)"
     r"|identity\.entity\.aliases\.[^.]+\.custom_metadata\..+"
@@ -116,6 +117,8 @@ def value_of(template: str, entity: str, values: Mapping[str, str]) -> str:
     Without an entity, the name is also the id.
     """
     is_name = template == _NAME or (template == _ID and _ID not in values)
+    if WITHHELD + (_NAME if is_name else template) in values:
+        return ""
     return entity if is_name else values.get(template, "")
 
 
@@ -137,6 +140,8 @@ def paths_for(rule: AclRule, entity: str, values: Mapping[str, str]) -> Sequence
 
     Nobody escapes a `deny` by choosing a value that `resolve` refuses: it then applies for every value.
     """
+    if rule.allows & DENY:
+        values = {template: text for template, text in values.items() if not template.startswith(WITHHELD)}
     if (path := resolve(rule.path, entity, values)) is not None:
         return (path,)
     templates = _TEMPLATE.findall(rule.path)

@@ -115,12 +115,12 @@ class TokenRows:
         self._cutoffs, self._is_mounted = Cutoffs(storage), is_mounted
         self._parsed: Lru[str, StoredToken] = Lru(TOKENS_KEPT)
 
-    async def find(self, shown: str) -> StoredToken | None:
+    async def find(self, shown: str, *, spent: bool = False) -> StoredToken | None:
         """Looks up a token by the string that a client presents. Returns None if it is unknown or no longer
         valid.
         """
         if not is_batch(shown):
-            return await self.valid(await self._digests.of(shown))
+            return await self.valid(await self._digests.of(shown), spent=spent)
         values = await self._batch.open(shown)
         token = Token(**values) if values is not None else None
         if token is None or await self._is_over(token):

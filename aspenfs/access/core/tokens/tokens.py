@@ -113,16 +113,22 @@ class Tokens:
         return self._rows
 
     async def authenticate(
-        self, token: str, remote: str = "", *, is_use: bool = True, entry: AuditScope | None = None
+        self,
+        token: str,
+        remote: str = "",
+        *,
+        is_use: bool = True,
+        entry: AuditScope | None = None,
+        spent: bool = False,
     ) -> CallerIdentity:
         """Returns the identity of a caller who presents `token` from the address `remote`. Consumes a use if
-        `is_use`.
+        `is_use`. With `spent`, the token may be in its last use.
 
         Raises AccessDenied if the token is unknown, no longer valid, a wrapping token, or bound to other
         addresses, or if its identity is disabled; `entry` then records whose it is.
         """
         shown = clean(token)
-        found = await self._rows.find(shown) if shown else None
+        found = await self._rows.find(shown, spent=spent) if shown else None
         if found is None:
             raise errors.AccessDenied("permission denied: the token is unknown, expired or revoked")
         if names.INTERNAL_POLICY in found.token.policies:

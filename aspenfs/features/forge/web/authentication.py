@@ -11,8 +11,9 @@ a login or a role. Display name and metadata are free text, and are ignored.
 import base64
 import pwd
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
@@ -21,8 +22,9 @@ from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
+from aspenfs.access.service import rechecks
 from aspenfs.features.forge.core import scopes
-from aspenfs.features.forge.core.audit import record_read
+from aspenfs.features.forge.core.audit import record_read, recorded_push
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
@@ -41,12 +43,30 @@ _PATH: Final = scopes.PATH
 @dataclass(frozen=True, slots=True)
 class Visitor:
     """The client of one HTTP request. Its `Authorizer` checks the token's policies, and is None without a
-    token.
+    token. `again` identifies it anew by this node's state, unless nothing can change its rights.
     """
 
     service: ForgeService
     who: Principal
     authorizer: Authorizer | None = None
+    again: Callable[[], Awaitable["Visitor"]] | None = None
+
+    async def confirm(self, repository: Repository, *, pushes: bool = False) -> Principal:
+        """Returns the client's present principal. Raises like `identify`, and NotPermitted if it may no
+        longer read, or push.
+        """
+        present = await self.again() if self.again else self
+        if pushes:
+            return present.pusher(repository)
+        if not present.may_read(repository):
+            record_read(repository.settings.name, present.who, errors.AccessDenied)
+            raise errors.NotPermitted("you may not read this repository any more")
+        return present.who
+
+    def lasting(self, repository: Repository, *, pushes: bool = False) -> AbstractAsyncContextManager[None]:
+        """Runs a transfer until `confirm` fails in a round of rechecks, and then raises that error."""
+        check = partial(self.confirm, repository, pushes=pushes)
+        return rechecks.lasting(self.service.secrets, check) if self.again else nullcontext()
 
     @property
     def is_anonymous(self) -> bool:
@@ -123,6 +143,17 @@ class Visitor:
             raise errors.NotPermitted(f"no policy of this token allows update on {_path(repository)}")
         return self.who
 
+    def pusher(self, repository: Repository) -> Principal:
+        """Returns the principal for a push. Like `changer`, but it needs a role. A refusal is recorded."""
+        with recorded_push(repository.settings.name, self.who, if_failed=True):
+            who, settings = self.changer(repository), repository.settings
+            if not settings.may_push(who):
+                raise errors.NotPermitted(
+                    f"{settings.name}: {who.name} is neither a writer nor a contributor: "
+                    "see `aspen forge set`"
+                )
+        return who
+
     def checker(self, repository: Repository) -> Principal:
         """Returns the principal for reporting a check result.
 
@@ -186,51 +217,77 @@ async def _by_password(
         assert answer.auth is not None
         return str(answer.auth["client_token"])
 
+    async def find(*, is_repeated: bool) -> Visitor:
+        by_token = partial(identify, service, peer, is_repeated=is_repeated)
+        with suppress(errors.AccessDenied):  # the password may be a token whose creator chose its value
+            return await by_token(await users.kept_token(name, password) or password)
+        return await by_token(await users.keep_token(name, password, login))
+
     await service.forge.store.barrier()  # to see a password that was changed on another node
-    with suppress(errors.AccessDenied):  # the password itself may be a token whose creator chose its value
-        return await identify(service, peer, await users.kept_token(name, password) or password)
-    return await identify(service, peer, await users.keep_token(name, password, login))
+    # A transfer outlasts the kept token while the password is valid.
+    return replace(await find(is_repeated=False), again=partial(find, is_repeated=True))
 
 
-async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> Visitor:
+async def identify(
+    service: ForgeService, peer: HttpPeer, token: str | None, *, is_repeated: bool = False
+) -> Visitor:
     """Identifies a client by its token or its socket credentials.
 
     It waits for a barrier, so later reads see every acknowledged change. Raises AccessDenied for an invalid
-    token, and Sealed if this node cannot check tokens.
+    token, and Sealed if this node cannot check tokens. A check that `is_repeated` has no barrier.
     """
-    await service.forge.store.barrier()
-    host = service.forge.host()
+    if not is_repeated:
+        await service.forge.store.barrier()
+    host, again = service.forge.host(), partial(identify, service, peer, token, is_repeated=True)
     if token is None:
         if peer.uid is not None:
-            return Visitor(service, service.people.who(peer.uid, peer.gid))
+            return Visitor(service, service.people.who(peer.uid, peer.gid), again=again if peer.uid else None)
         stranger = service.secrets.stranger(peer.remote)
-        return Visitor(service, Principal(NO_UID, frozenset((ANONYMOUS,)), host, subject=stranger))
+        return Visitor(
+            service, Principal(NO_UID, frozenset((ANONYMOUS,)), host, subject=stranger), again=again
+        )
     _require_open(service)
-    authorizer = await service.secrets.admit(
-        CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote), _PATH
-    )
-    return await admitted(service, authorizer, authorizer.identity.token or "batch")  # which has no accessor
+    if is_repeated:
+        authorizer = await service.secrets.readmit(token, peer.remote, _PATH)
+    else:
+        caller = CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote)
+        authorizer = await service.secrets.admit(caller, _PATH)
+    accessor = authorizer.identity.token or "batch"  # which has none
+    return replace(await admitted(service, authorizer, accessor), again=again)
 
 
-async def identify_key(service: ForgeService, fingerprint: str, remote: str = "") -> Visitor:
+async def identify_key(
+    service: ForgeService, fingerprint: str, remote: str = "", *, is_repeated: bool = False
+) -> Visitor:
     """Identifies a client that has proved to sshd that it has this SSH key. Raises like `identify`."""
-    return await _identify_person(service, lambda people: people.of_key(fingerprint), fingerprint, remote)
+    return await _identify_person(
+        service, lambda people: people.of_key(fingerprint), fingerprint, remote, is_repeated
+    )
 
 
-async def identify_entity(service: ForgeService, name: str, proof: str, remote: str = "") -> Visitor:
+async def identify_entity(
+    service: ForgeService, name: str, proof: str, remote: str = "", *, is_repeated: bool = False
+) -> Visitor:
     """Identifies a client that has proved to be the entity `name`, as by an SSH certificate.
 
     `proof` stands in the reflog and the audit trail in place of an accessor. Raises like `identify`.
     """
-    return await _identify_person(service, lambda people: people.named(name), proof, remote)
+    return await _identify_person(service, lambda people: people.named(name), proof, remote, is_repeated)
 
 
 async def _identify_person(
-    service: ForgeService, find: Callable[[People], Awaitable[Person]], proof: str, remote: str
+    service: ForgeService,
+    find: Callable[[People], Awaitable[Person]],
+    proof: str,
+    remote: str,
+    is_repeated: bool,
 ) -> Visitor:
-    await service.forge.store.barrier()
+    if not is_repeated:
+        await service.forge.store.barrier()
     _require_open(service)
-    authorizer = await service.secrets.admit_person(find, proof, CallerCredentials(remote=remote), _PATH)
+    authorizer = await service.secrets.admit_person(
+        find, proof, CallerCredentials(remote=remote), _PATH, is_repeated=is_repeated
+    )
     return await admitted(service, authorizer, proof)
 
 

@@ -91,7 +91,10 @@ def test_without_room_for_a_record_nothing_is_read_written_or_unsealed() -> None
         for operation, path in (
             ("read", "secret/data/a"),
             ("update", "secret/data/a"),
-            ("update", "sys/seal"),
+            ("update", "sys/unseal"),
+            ("update", "auth/token/create"),
+            ("update", "auth/approle/role/role/secret-id"),
+            ("update", "auth/a/users/login"),
         ):
             with pytest.raises(errors.NoSpace):
                 await secrets(operation, path, {"data": {"x": 2}})

@@ -6,6 +6,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import TOKEN, UNIX
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.ports import ROOT_USER
@@ -267,3 +268,89 @@ async def test_a_local_user_without_an_alias_keeps_roles_and_deny_through_a_rena
     assert [index.of_account(uid, "daemon") for uid in (ACCOUNT.uid, 4711)] == [id_, ""]
     await at("delete", "identity/entity/name/other")
     assert not index.of_account(ACCOUNT.uid, "daemon")
+
+
+@pytest.mark.parametrize("kind", ["entity", "group"])
+@in_trio
+async def test_a_reused_name_opens_no_path_until_it_is_inherited_but_still_denies(kind):
+    at = await Company().start()
+    name = "{{identity.entity.name}}" if kind == "entity" else "{{identity.groups.names.ann.name}}"
+    await at.write("sys/policy/own", policy=rule(f"home/{name}") + rule("hr/*") + rule(f"hr/{name}", "deny"))
+    paths = ["home/ann", "hr/ann", "hr/bob"]
+
+    async def owner(alias):
+        auth = await at.person("ann" if kind == "entity" else f"p{alias}", alias)
+        if kind == "group":
+            await at.group("ann", member_entity_ids=[auth["entity_id"]])
+        return auth
+
+    first = await owner("1")
+    await at.rename("ann", "anna", kind)
+    await at.rename("anna", "ann", kind)
+    assert await at.readable(first, paths) == ["home/ann", "hr/bob"]
+    await at.rename("ann", "anna", kind)
+    second = await owner("2")
+    assert await at.readable(second, paths) == ["hr/bob"]
+    await at.write("sys/policy/a", policy=rule("identity/lookup/*", "update"))
+    await at.write("identity/entity", id=second["entity_id"], policies="a")
+    with pytest.raises(errors.AccessDenied):
+        await at(
+            "update", f"identity/{kind}/edit", {"name": "ann", "inherit": True}, token=second["client_token"]
+        )
+    await at.write(f"identity/{kind}/edit", name="ann", inherit=True)
+    assert await at.readable(second, paths) == ["home/ann", "hr/bob"]
+
+
+@in_trio
+async def test_a_token_or_local_user_with_a_reused_name_opens_no_path_either():
+    at = await Company().start()
+    await at.write(
+        "sys/policy/own", policy=rule("topics/*", "deny") + rule("topics/{{identity.entity.name}}")
+    )
+    await at.entity("daemon")
+    await at("delete", "identity/entity/name/daemon")
+    await at.write("auth/unix/users/daemon", uid=ACCOUNT.uid, policies="own")
+    callers = await at.forge_token("daemon"), CallerCredentials(uid=ACCOUNT.uid, gid=77)
+    for is_inherited in (False, True):
+        for caller in callers:
+            assert bool(await at.readable(caller, ["topics/daemon"])) == is_inherited
+        assert at.core.local.subject(ACCOUNT.uid).acl.allows("read", "topics/daemon") == is_inherited
+        await at.write("identity/entity/edit", name="daemon", inherit=True)
+
+
+@in_trio
+async def test_a_reused_name_of_userpass_opens_no_path_by_its_alias():
+    at = await Company().start()
+    await at.write("sys/auth/userpass", type="userpass")
+    accessor = (await at.read("sys/auth/userpass"))["accessor"]
+    await at.write("sys/policy/a", policy=rule("{{identity.entity.aliases." + accessor + ".name}}"))
+    for name, expected in (("first", ["ann"]), ("second", [])):
+        await at("delete", "auth/userpass/users/ann")
+        await at.write("auth/userpass/users/ann", password="p", token_policies="a")
+        auth = (await at("update", "auth/userpass/login/ann", {"password": "p"}, caller=STRANGER)).auth
+        await at.write("identity/entity/edit", name=name, aliases=[f"{accessor}:ann"])
+        assert await at.readable(auth, ["ann"]) == expected
+    await at.write("identity/entity/edit", name="second", inherit=True)
+    assert await at.readable(auth, ["ann"]) == ["ann"]
+
+
+@in_trio
+async def test_assignments_and_what_waits_follow_their_owner():
+    at = await Company().start()
+    team, old = at.team, await at.person("ann", "1")
+
+    async def waiting(auth):
+        found = await team.forge.waiting.of(await at.principal(auth), bool)
+        return [group for group, items in found.items() if items]
+
+    await team.propose()
+    await team.tracker.assign(1, ROOT_USER, ["ann"])
+    await team.tracker.review(1, ROOT_USER, "request-changes")
+    assert await waiting(old) == ["mend", "assigned"]
+    await at.rename("ann", "anna")
+    new = await at.person("ann", "2")
+    assert (await waiting(old), await waiting(new)) == (["mend", "assigned"], [])
+    assert (await team.tracker.assign(1, ROOT_USER, ["ann"])).assignees == ("ann", "anna")
+    await at.write("identity/entity/batch-delete", entity_ids=[old["entity_id"]])
+    assert team.tracker.item(1).assignees == ("ann", "deleted:anna")
+    assert await waiting(new) == ["assigned"]

@@ -86,8 +86,41 @@ async def test_a_refused_user_writes_only_short_records_and_none_among_those_of_
 )
 def test_only_calls_that_administer_are_recorded(method, params, is_recorded):
     with administering(subject := Mock(), method, params):
-        pass
-    assert [call.args[0].act.trail for call in subject.record.call_args_list] == [ADMIN] * is_recorded
+        assert [call.args[0].act.error for call in subject.record.call_args_list] == ["begun"] * is_recorded
+    assert [call.args[0].act.trail for call in subject.record.call_args_list] == [ADMIN] * 2 * is_recorded
+
+
+@in_trio
+async def test_the_trail_of_secrets_has_each_check_of_a_credential_for_git():
+    secrets, trail = await audited()
+    await secrets.core.admit(CallerCredentials(secrets.root_token), "forge")
+    assert trail.records[-1][:3] == ("read", (await secrets.core.opened().path_hashes.load())("forge"), "ok")
+
+
+@in_trio
+async def test_access_is_administered_while_the_trail_of_secrets_is_full():
+    secrets, full = await audited()
+    core, admin, activity = secrets.core, [], []
+    await secrets("update", "sys/auth/userpass", {"type": "userpass"})
+    first, own = [(await secrets("update", "auth/token/create")).auth for _ in range(2)]
+    core.acts.trails |= {ADMIN: Mock(offer=admin.append), ACTIVITY: Mock(offer=activity.append)}
+    full.is_full, hashed = True, await core.opened().path_hashes.load()
+    with pytest.raises(errors.AccessDenied):
+        await secrets("update", "identity/entity", caller=CallerCredentials(uid=7, gid=7))
+    await secrets("update", "auth/token/revoke-self", token=own["client_token"])
+    await core.permit(CallerCredentials(uid=0, gid=0), "update", "forge-account/keys", bool)
+    acts = [
+        ("update", "identity/entity/name/ann", {"disabled": True}),
+        ("update", "auth/token/revoke-accessor", {"accessor": first["accessor"]}),
+        ("update", "sys/leases/revoke-prefix/auth/userpass", {}),
+        ("update", "sys/policies/acl/p", {"policy": 'path "*" { capabilities = ["deny"] }'}),
+        ("delete", "auth/userpass/users/ann", {}),
+        ("update", "sys/seal", {}),
+    ]
+    for act in acts:
+        await secrets(*act)
+    assert [one[:3] for one in admin] == [(verb, hashed(path), "ok") for verb, path, _ in acts]
+    assert [one.result for one in activity] == ["AccessDenied", "ok"]
 
 
 def test_details_show_no_credential_and_no_name_of_a_secret():

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.ssh_keys import read_key
+from aspenfs.access.service import rechecks
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.refs import reflog
@@ -289,3 +290,17 @@ async def test_git_lfs_transfers_objects_and_locks_files(team, tmp_path):
 def message(*lines, data=None):
     body = b"" if data is None else b"0001" + pkt_line.line(data)
     return b"".join(pkt_line.line(f"{line}\n".encode()) for line in lines) + body + pkt_line.FLUSH
+
+
+@in_team
+async def test_a_begun_fetch_outlasts_a_rename_and_ends_with_its_key(team, tmp_path):
+    async with serving(team, tmp_path) as host, await host.connect("git-upload-pack r") as fetch:
+        core = host.secrets.core
+        assert await fetch.receive_some()
+        await host.write("identity/entity", id=host.ids["ann"], name="anna")
+        [session] = core.sessions
+        assert (await session.check()).name == "anna"
+        await core.opened().personal.remove_key(host.ids["ann"], read_key(host.key, 1).fingerprint)
+        await rechecks.recheck(core)
+        await rest(fetch)
+        assert not core.sessions

@@ -5,7 +5,7 @@ object is stored, that no ref name is a directory prefix of another, and the set
 results that allowed the update.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -82,6 +82,7 @@ async def change_refs(
     merging: TrackerItem | None = None,
     closes: bool = False,
     source: str = "",
+    confirm: Callable[[], Awaitable[Principal]] | None = None,
 ) -> RefUpdateResult:
     """Updates all of the given refs or none. Returns once the store has accepted the transaction
     (`Store.txn`).
@@ -89,7 +90,7 @@ async def change_refs(
     `options` are git's push options, used for refs/for/. Only `Tracker.merge` passes `merging`: the patch
     from whose head it made the new commit. With `closes`, commits that are merged or reach the default branch
     close the issues that they name; copies of a history, such as mirrors, leave it out. `source` is as for
-    `PatchPush`.
+    `PatchPush`. `confirm` identifies the user anew before the commit, and raises if its access has ended.
 
     Raises Stale if a ref's value is not `old`, NotPermitted if the policy forbids the update, InvalidArgument
     for an invalid name or a missing object, AlreadyExists if a name conflicts with another ref, and
@@ -106,6 +107,10 @@ async def change_refs(
         while retry.attempt():
             attempt = _Attempt(repository, who, now_ns, after)
             plan = await attempt.plan(changes, proposals, merging, follows=True, closes=closes)
+            present = await confirm() if confirm else who
+            if (present.names, present.ids) != (who.names, who.ids):  # other rules may apply
+                who = present
+                continue
             result = await repository.chunks.txn(plan.compares, plan.operations, {})
             if result.succeeded:
                 break

@@ -20,7 +20,7 @@ from aspenfs.features.forge.service.git_process import LONG_S, Sink, plain_envir
 from aspenfs.features.forge.service.page_git import NICENESS
 from aspenfs.features.forge.web.downloads import send_range
 from aspenfs.features.forge.web.pages import archive_process
-from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES, Download
+from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES, Download, while_readable
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.host import children, python_child
 
@@ -36,7 +36,8 @@ async def archive(place: RepositoryVisit) -> Response:
     stem = f"{place.repository.settings.name.rpartition('/')[2]}-{named[1].decode(errors='replace')}"
     stem = re.sub(r"[^\w.+-]", "-", stem, flags=re.ASCII)[:200]
     headers = {**INERT, "content-disposition": f'attachment; filename="{stem}.{form}"'}
-    return Download(partial(_write, place, commit, form, stem + "/"), headers, _TYPES[form])
+    write = partial(_write, place, commit, form, stem + "/")
+    return Download(partial(while_readable, place, write), headers, _TYPES[form])
 
 
 async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str, sink: Sink) -> None:

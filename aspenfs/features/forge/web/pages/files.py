@@ -195,9 +195,16 @@ async def raw(place: RepositoryVisit) -> Response:
         "content-length": str(reader.size),
         "content-disposition": f"{disposition}; filename*=UTF-8''{quote(entry.name)}",
     }
-    return Download(
-        partial(send_range, reader.read, range(reader.size), PIECE_BYTES), headers, kind or "text/plain"
-    )
+    write = partial(send_range, reader.read, range(reader.size), PIECE_BYTES)
+    return Download(partial(while_readable, place, write), headers, kind or "text/plain")
+
+
+async def while_readable(
+    place: RepositoryVisit, write: Callable[[Sink], Awaitable[None]], sink: Sink
+) -> None:
+    """Runs `write` until the visitor loses its right to read. Raises like `Visitor.confirm`."""
+    async with place.visitor.lasting(place.repository):
+        await write(sink)
 
 
 class Download(Response):
@@ -226,7 +233,12 @@ class Download(Response):
                 await write(b"", is_last=True)
         except errors.AspenError as error:
             if is_begun:
-                log.warning("pages: a download was cut short: %s", error)
+                is_refused = isinstance(error, errors.AccessDenied | errors.NotPermitted)
+                log.log(
+                    logging.INFO if is_refused else logging.WARNING,
+                    "pages: a download was cut short: %s",
+                    error,
+                )
             else:
                 headers = {**INERT, "x-content-type-options": "nosniff"}
                 await PlainTextResponse(f"{error}\n", status_of(error), headers)(scope, receive, send)

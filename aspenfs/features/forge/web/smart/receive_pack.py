@@ -185,7 +185,7 @@ class ReceivePackServer:
         self._service, self._turns = service, ConcurrencyLimit(PUSHES_MAX, "pushes")
 
     async def advertise(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
-        _pusher(visitor, repository)
+        visitor.pusher(repository)
         # Refs of patches appear without names, so that `git push --mirror` does not try to delete them.
         refs = [
             b"%b %b" % (value, b".have" if name.startswith(PATCHES) else name)
@@ -219,23 +219,13 @@ def _resolve(repository: Repository, name: bytes) -> bytes | None:
     return None if value is None or value.startswith(SYMBOLIC) else value
 
 
-def _pusher(visitor: Visitor, repository: Repository) -> Principal:
-    with recorded_push(repository.settings.name, visitor.who, if_failed=True):
-        who, settings = visitor.changer(repository), repository.settings
-        if not settings.may_push(who):
-            raise errors.NotPermitted(
-                f"{settings.name}: {who.name} is neither a writer nor a contributor: see `aspen forge set`"
-            )
-    return who
-
-
 class _Push:
     def __init__(
         self, service: ForgeService, exchange: HttpExchange, visitor: Visitor, repository: Repository
     ) -> None:
         self._service, self._exchange, self._visitor = service, exchange, visitor
         self._repository, self._name = repository, repository.settings.name
-        self._who = _pusher(visitor, repository)
+        self._who = visitor.pusher(repository)
         self._commands = PushCommands()
         self._results: dict[bytes, str] = {}  # by ref: the reason of its refusal; "" once it is committed
         self._patches: list[PatchPushResult] = []
@@ -264,7 +254,10 @@ class _Push:
                 reason(printable_ref(refused[0][0])),
                 refused[0][1],
             )
-        await self._exchange.drop_rest(PACK_BYTES_MAX, LONG_S)
+        if isinstance(failure, errors.AccessDenied):  # it has lost its credentials, and must not keep a turn
+            await self._exchange.drop_rest()
+        else:
+            await self._exchange.drop_rest(PACK_BYTES_MAX, LONG_S)
         await self._report()
 
     async def _attempt(self) -> errors.AspenError | None:
@@ -272,7 +265,8 @@ class _Push:
         or None.
         """
         try:
-            await self._commands.read(self._exchange)
+            async with self._visitor.lasting(self._repository, pushes=True):
+                await self._commands.read(self._exchange)
             self._follow_symbolic_refs()
             await self._screen()
             changes = self._undecided()
@@ -349,12 +343,20 @@ class _Push:
         host, copied_ns = self._service.host, self._service.forge.clock.time_ns()
         async with host.git.of(self._repository) as copy:
             quarantine = PushQuarantine(copy)
-            await quarantine.receive(self._exchange)
+            async with self._visitor.lasting(self._repository, pushes=True):
+                await quarantine.receive(self._exchange)
             self._is_received = True
             pack = await quarantine.complete()
             await quarantine.check_connected(tips, self._commands.is_shallow)
             if pack is not None:
+                await self._visitor.confirm(self._repository, pushes=True)
                 await host.take_pack(self._repository, pack, copied_ns)
+
+    async def _confirm(self) -> Principal:
+        if self._visitor.again:
+            await self._service.forge.store.barrier()
+        self._who = await self._visitor.confirm(self._repository, pushes=True)
+        return self._who
 
     async def _change(self, changes: Sequence[RefChange]) -> None:
         """Updates the refs in one transaction. If that is refused and the push is not atomic, retries each
@@ -363,7 +365,13 @@ class _Push:
         forge, options = self._service.forge, self._commands.options
         try:
             changed = await change_refs(
-                self._repository, changes, self._who, forge.clock.time_ns(), options, closes=True
+                self._repository,
+                changes,
+                self._who,
+                forge.clock.time_ns(),
+                options,
+                closes=True,
+                confirm=self._confirm,
             )
             await forge.store.committed(forge.store.revision)
         except _UNCERTAIN as error:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import Final
 
 from starlette.routing import BaseRoute, Match, Route
@@ -50,7 +51,11 @@ def routes(service: ForgeService) -> list[BaseRoute]:
     return [
         _Route(f"{_BASE}/info/refs", _Endpoint(service, advertise), methods=["GET"]),
         *(
-            _Route(f"{_BASE}/{name}", _Endpoint(service, server.answer), methods=["POST"])
+            _Route(
+                f"{_BASE}/{name}",
+                _Endpoint(service, server.answer, checks_itself=name == receive_pack.SERVICE),
+                methods=["POST"],
+            )
             for name, server in servers.items()
         ),
         _Route(_BASE + ".git/info/lfs/{rest:path}", _Endpoint(service, lfs.answer)),
@@ -70,7 +75,8 @@ class _Route(Route):
 class _Endpoint:
     """An ASGI application that calls its handler for clients that may read the repository."""
 
-    def __init__(self, service: ForgeService, handler: Handler) -> None:
+    def __init__(self, service: ForgeService, handler: Handler, *, checks_itself: bool = False) -> None:
+        self._checks_itself = checks_itself  # so that no recheck cancels its commit
         self._service, self._handler = service, handler
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -81,9 +87,10 @@ class _Endpoint:
             if "origin" in request.headers:
                 raise errors.NotPermitted("web pages may not send this request: leave the header Origin out")
             visitor = await authentication.visitor(self._service, request)
-            await self._handler(
-                exchange, visitor, visitor.find(check_repository(request.path_params["name"]))
-            )
+            repository = visitor.find(check_repository(request.path_params["name"]))
+            lasting = visitor.lasting(repository, pushes=scope["method"] == "PUT")
+            async with nullcontext() if self._checks_itself else lasting:
+                await self._handler(exchange, visitor, repository)
         except errors.AspenError as error:
             if exchange.is_begun:
                 return  # an answer without its end closes the connection

@@ -6,7 +6,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, NamedTuple
 
 import trio
@@ -36,6 +36,7 @@ class SshCommand(NamedTuple):
 
     run: Callable[..., Awaitable[None]]
     words: int = 0
+    checks_itself: bool = False  # so that no recheck cancels its commit
 
 
 class SshCommands:
@@ -43,7 +44,7 @@ class SshCommands:
         self._service, git = service, GitTransfers(service)
         self._commands: Mapping[str, SshCommand] = {
             "git-upload-pack": SshCommand(git.fetch),
-            "git-receive-pack": SshCommand(git.push),
+            "git-receive-pack": SshCommand(git.push, checks_itself=True),
             "git-upload-archive": SshCommand(git.archive),
             "git-lfs-transfer": SshCommand(lfs_transfer.transfer, 1),
             "git-lfs-authenticate": SshCommand(lfs_transfer.authenticate, 1),
@@ -100,7 +101,8 @@ class SshCommands:
             repository = visitor.find(name)
             if repository.settings.name != name:
                 await session.say(f"aspenfs: {renamed_note(repository)}")
-            await command.run(session, visitor, repository, *more)
+            async with nullcontext() if command.checks_itself else visitor.lasting(repository):
+                await command.run(session, visitor, repository, *more)
 
     def _parse(self, text: str) -> tuple[SshCommand, str, list[str]]:
         """Returns the command, the name of the repository, and the other words. No shell ever sees them."""

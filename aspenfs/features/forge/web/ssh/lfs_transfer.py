@@ -89,7 +89,11 @@ class _Transfer:
             case "put-object":
                 lfs.pusher(visitor, repository)
                 pointer, clock = _pointer(word, given.get("size", "")), visitor.service.forge.clock
-                await receive(repository, pointer, self._read_data, clock)
+                try:
+                    async with visitor.lasting(repository, pushes=True):
+                        await receive(repository, pointer, self._read_data, clock)
+                except errors.NotPermitted as error:  # perhaps within a packet, so the session has to end
+                    raise errors.Closed(str(error)) from None
                 answer = _message(200, {}, [])
             case "verify-object":
                 if repository.lfs.open(_pointer(word, given.get("size", ""))) is None:

@@ -1,6 +1,8 @@
 """One connection from `cli/git_shell.py`: the client's key, its command, and its three streams."""
 
 import base64
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -64,9 +66,18 @@ class SshSession:
         """Identifies the client anew, as each request over HTTP does. Raises like `identify`."""
         if self.key_type.endswith(ssh_certificates.SUFFIX):
             await self.service.forge.store.barrier()
+        return replace(
+            await self._identify(is_repeated=False), again=partial(self._identify, is_repeated=True)
+        )
+
+    async def _identify(self, *, is_repeated: bool) -> authentication.Visitor:
         if (holder := await self.certified()) is None:
-            return await authentication.identify_key(self.service, fingerprint_of(self.key), self.remote)
-        visitor = await authentication.identify_entity(self.service, holder.name, holder.proof, self.remote)
+            return await authentication.identify_key(
+                self.service, fingerprint_of(self.key), self.remote, is_repeated=is_repeated
+            )
+        visitor = await authentication.identify_entity(
+            self.service, holder.name, holder.proof, self.remote, is_repeated=is_repeated
+        )
         if visitor.authorizer is None or visitor.authorizer.identity.person.id != holder.id:
             raise errors.AccessDenied("the entity of this certificate was renamed just now: try again")
         return visitor
