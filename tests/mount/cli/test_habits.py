@@ -1,7 +1,6 @@
 """Commands as users of other programs type them, with wrong files, and with answers that get lost."""
 
 import json
-import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import pytest
 from aspenfs.client import connection
 from tests.support.control.calling import REFUSED, UNREACHABLE, USAGE, Aspen
 from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.networks import free_port
 
 
 @pytest.fixture(scope="module")
@@ -108,10 +108,8 @@ def losing_the_answer(word):
 
 
 def test_a_lost_answer_makes_no_second_ticket_version_or_key(aspen):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
     with losing_the_answer("aspen1-") as lost:
-        assert aspen(f"ticket create --listen 127.0.0.1:{port} --json").count(lost[0]["ticket"])
+        assert aspen(f"ticket create --listen 127.0.0.1:{free_port()} --json").count(lost[0]["ticket"])
     assert aspen("ticket list --json").count('"id"') == 1
     with losing_the_answer("created_time"):
         assert aspen("secrets put secret/once a=1") == "version 1\n"

@@ -6,7 +6,6 @@ import json
 import mmap
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -21,6 +20,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from tests.support.mount import forking
 from tests.support.mount.mounting import BIN, ROOT, Mount, alive, kill_keeper, read_pid, sleeps_in
+from tests.support.mount.networks import free_port
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
@@ -43,12 +43,6 @@ def started(options: str = "") -> Iterator[Mount]:
         yield mount.start()
     finally:
         mount.close()
-
-
-def free_port() -> int:
-
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 @pytest.fixture(scope="module")

@@ -267,7 +267,7 @@ class ProxyNetwork(Network):
         for node in self.nodes:
             listener = socket.create_server((_loopback(node), 0))
             self._listeners[node] = listener
-            self._targets[node] = (_loopback(node), _free_port(_loopback(node)))
+            self._targets[node] = (_loopback(node), free_port())
             threading.Thread(target=self._accept, args=(node, listener), daemon=True).start()
 
     def listen(self, node: int) -> str:
@@ -399,16 +399,16 @@ def _loopback(node: int) -> str:
     return f"127.0.0.{10 + node}"
 
 
-def _free_port(host: str) -> int:
-    with socket.create_server((host, 0)) as server:
-        return int(server.getsockname()[1])
-
-
 def free_port() -> int:
-    """One below those that the kernel hands out, so that it stays free until it is needed."""
+    """Returns a port that stays free until it is needed, also while its server restarts.
+
+    It is below those that the kernel hands out. An abstract socket with its number keeps it from all other
+    callers until this process ends.
+    """
     while True:
-        with (
-            suppress(OSError),
-            socket.create_server(("127.0.0.1", random.randrange(20_000, 32_000))) as probe,
-        ):
-            return int(probe.getsockname()[1])
+        port = random.randrange(20_000, 32_000)
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as reservation:
+            reservation.bind(f"\0aspen-test-port-{port}")
+            socket.create_server(("127.0.0.1", port)).close()
+            reservation.detach()
+            return port
