@@ -234,7 +234,7 @@ password:
 other: 0x10 # sops:clear
 """
     ours = sealed(plain, **rule)
-    clear = [text for text in ("user: 10", "Password: x", "1.50", "[1, 2]", "0x10") if text.encode() in ours]
+    clear = [text for text in ("user: 10", "Password: x", "1.50", "[1, 2]", " 0x10") if text.encode() in ours]
     assert 0 < len(clear) < 5
     theirs = original(ours, "rotate")
     assert [text for text in clear if text.replace("0x10", "16").encode() not in theirs] in (

@@ -359,7 +359,7 @@ def test_pasted_text_works_as_the_clean_one() -> None:
         sealed = await api.encrypt("a", "x" * 100)
         folded = "\ufeff  " + sealed[:40] + "\r\n" + sealed[40:] + "\r\n"
         assert await api.decrypt("a", folded) == b"x" * 100
-        assert await api.decrypt("a", sealed.replace("v1", "v0")) == b"x" * 100  # of Vault's first releases
+        assert await api.decrypt("a", sealed.replace("v1:", "v0:")) == b"x" * 100  # of Vault's first releases
 
     run(main)
 

@@ -173,7 +173,7 @@ def test_a_rotation_really_changes_the_key() -> None:
         assert keys["1"] != keys["2"]
         assert [await api.decrypt("a", text) for text in (old, new)] == [b"x", b"x"]
         with pytest.raises(errors.InvalidArgument, match="message authentication failed"):
-            await api.decrypt("a", new.replace("v2", "v1"))
+            await api.decrypt("a", new.replace("v2:", "v1:"))
 
     run(main)
 

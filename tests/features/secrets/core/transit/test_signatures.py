@@ -40,7 +40,7 @@ def test_a_signature_is_valid_for_its_message_and_key_only(name: str) -> None:
         await api("keys/a/rotate")
         assert (await api("sign/a", input=b64(MESSAGE)))["signature"].startswith("vault:v2:")
         assert await api("verify/a", input=b64(MESSAGE), signature=signature) == {"valid": True}
-        renamed = signature.replace("v1", "v2")
+        renamed = signature.replace("v1:", "v2:")
         assert await api("verify/a", input=b64(MESSAGE), signature=renamed) == {"valid": False}
 
     run(main)
