@@ -261,8 +261,9 @@ def test_only_a_change_that_got_no_answer_is_said_to_be_perhaps_under_way() -> N
         methods = {"member.list": never, "member.change": never}
         with Daemon(directory / "ctl.sock", extra=methods):
             said = {}
-            for words in ("member list", "member remove db1"):
-                command = ["--state-dir", str(directory), "--timeout", "0.5", *words.split()]
+            # The change is sent only if the greeting arrives within the timeout.
+            for words, timeout in (("member list", "0.1"), ("member remove db1", "4")):
+                command = ["--state-dir", str(directory), "--timeout", timeout, *words.split()]
                 result = CliRunner().invoke(aspen, command)
                 assert result.exit_code == UNREACHABLE
                 said[words] = "may still take effect" in result.output

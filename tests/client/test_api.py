@@ -5,7 +5,9 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
@@ -78,8 +80,11 @@ def test_a_write_whose_answers_are_lost_is_applied_once_or_reported(daemon, aspe
     daemon.store.losses = 2
     assert aspen.txn([], [Op.append("log", "a")]).succeeded
     daemon.store.losses = 1_000_000
-    with Client(daemon.path.parent, timeout_s=0.3) as hasty, pytest.raises(errors.OutcomeUnknown):
-        hasty.txn([], [Op.append("log", "b")])
+    with patch.object(connection, "time", wraps=time, CLOCK_BOOTTIME=time.CLOCK_BOOTTIME) as clock:
+        clock.monotonic = lambda: 10 * (1_000_000 - daemon.store.losses)  # only a lost answer takes time
+        with Client(daemon.path.parent, timeout_s=55) as other, pytest.raises(errors.OutcomeUnknown):
+            other.txn([], [Op.append("log", "b")])
+        assert clock.monotonic() == 60
     assert aspen.get("log") == b"ab"
 
 

@@ -15,6 +15,7 @@ from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
 from tests.support.forge.hosted import in_trio
+from tests.support.waiting import until
 from tests.support.web.serving import DEADLINE_S, drain, served
 
 
@@ -132,12 +133,14 @@ def test_a_route_that_waits_for_the_departure_is_not_woken_by_the_next_request()
 
 
 def test_a_response_whose_write_was_cancelled_closes_the_connection():
-    has_given_up = threading.Event()
+    has_begun, has_given_up = threading.Event(), threading.Event()
 
     async def give_up(request):
         async def answer(scope, receive, send):
-            with trio.move_on_after(0.05):
-                await Response(bytes(20 << 20))(scope, receive, send)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(Response(bytes(20 << 20)), scope, receive, send)
+                await until(has_begun.is_set)
+                nursery.cancel_scope.cancel()
             has_given_up.set()
 
         return answer
@@ -147,5 +150,7 @@ def test_a_response_whose_write_was_cancelled_closes_the_connection():
         server.connect() as client,
     ):
         client.sendall(post(b"", 0) + post(b"echo", 0))
+        assert client.recv(1, socket.MSG_PEEK)
+        has_begun.set()
         assert has_given_up.wait(DEADLINE_S)
         assert drain(client).count(b"HTTP/1.1") == 1

@@ -142,6 +142,8 @@ def test_the_odd_one_answers_nothing_and_gets_well(
             # The others go on, and another one leads.
             done = await other_than(cluster, bad).txn([], [put(b"k/meanwhile", b"x")])
             await until(lambda: (led := cluster.leader()) is not None and led.node_id != bad)
+            # The watcher lags only if the fetched state has that key.
+            await cluster.settled_but(bad)
 
             first_index = store.status()["wal_first"]
             replaced: list[bool] = []

@@ -701,7 +701,7 @@ def test_access_ends_with_the_token_the_policy_or_the_export_and_a_used_token_is
         "sys/policies/acl/once", policy=f'path "exports/{world.name}" {{ capabilities = ["read"] }}'
     )
     ending = [
-        world.connect(world.token(f"export-{world.name}", explicit_max_ttl=3)),
+        world.connect(world.token(f"export-{world.name}", explicit_max_ttl=6)),
         world.connect(world.token("once")),
     ]
     ending.append(world.connect(world.export("deleted", world.path("files"))))
