@@ -23,6 +23,7 @@ from aspenfs.host.refusals import COPIED, OLD_COPY, RUNS, WORDS
 from aspenfs.limits import PEER_PING_MS
 
 _ARRIVED_S: Final = 0.1  # what comes in later than that was sent after the question
+_POLL_S: Final = _ARRIVED_S / 2
 _SIGN_S: Final = 1.5 * PEER_PING_MS / 1000  # each end of a connection says something at least every ping
 _KEPT_S: Final = 10.0  # a copy that runs tries again sooner
 _COUNTS_S: Final = 5.0
@@ -113,14 +114,14 @@ class IncarnationTracker:
 
     async def _goes_on(self, peer: int, incarnation: Incarnation) -> bool:
         later = trio.current_time() + _ARRIVED_S
-        with trio.move_on_after(_SIGN_S):
-            while True:
-                former = [each for each in self._connections(peer) if each.incarnation == incarnation.number]
-                if not former:
-                    return False
-                if any(each.heard_at > later for each in former):
-                    return True
-                await trio.sleep(_ARRIVED_S / 2)
+        # It counts polls, since a deadline would take a stall of this node for the peer's silence.
+        for _ in range(round(_SIGN_S / _POLL_S)):
+            former = [each for each in self._connections(peer) if each.incarnation == incarnation.number]
+            if not former:
+                return False
+            if any(each.heard_at > later for each in former):
+                return True
+            await trio.sleep(_POLL_S)
         return False
 
     def _record(self, peer: int, incarnation: Incarnation) -> bool:

@@ -4,6 +4,7 @@ import contextlib
 import logging
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -13,7 +14,9 @@ from aspenfs import errors
 from aspenfs.cluster.members.peer_service import DeferredPeers
 from aspenfs.cluster.peers import frames, links
 from aspenfs.cluster.peers.frames import LinkKind
+from aspenfs.cluster.peers.incarnations import IncarnationTracker
 from aspenfs.cluster.raft.messages import Message, MessageType
+from aspenfs.host.identity import Incarnation
 from aspenfs.limits import (
     PEER_QUEUE_BYTES_MAX,
     PEER_REQUEST_BYTES_MAX,
@@ -503,6 +506,25 @@ async def test_a_copy_that_is_started_beside_the_original_is_refused_and_the_ori
             await until(lambda s=says: s in one.network.refused[2].cause, what=says)
         assert one.network.connected() == {2}
         assert original.network.connected() == {1}
+
+
+def test_a_member_that_stalls_while_it_listens_for_the_original_still_refuses_the_copy() -> None:
+    clock, original = trio.testing.MockClock(autojump_threshold=0), Mock(incarnation=6, heard_at=0.0)
+
+    async def stall() -> None:
+        clock.jump(2)
+        await trio.sleep(0.01)  # timers fire before the ping that has arrived meanwhile is read
+        original.heard_at = trio.current_time()
+
+    async def main() -> None:
+        known = IncarnationTracker(lambda peer: [original])
+        await known.admit(2, Incarnation(6, 60, ()))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stall)
+            with pytest.raises(errors.PeerRefused, match="runs already"):
+                await known.admit(2, Incarnation(7, 70, (60,)))
+
+    trio.run(main, clock=clock)
 
 
 @in_trio
