@@ -101,7 +101,8 @@ def line(server, export: str = "work") -> list[str]:
 def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
     member, proof = server.mount, host.base / "proof"
     settings = {"token_policies": ["export-work"], "token_no_default_policy": True}
-    proof.write_text(approle(server, "job", token_explicit_max_ttl=4, **settings) + "\n")
+    # The client has the last third of this time for its next login.
+    proof.write_text(approle(server, "job", token_explicit_max_ttl=15, **settings) + "\n")
     host.attach("", *line(server), "--method", "approle", "--role", "job", "--proof-file", str(proof))
     assert proof.read_text().strip() not in Path(host.credentials_file).read_text()
 

@@ -6,7 +6,6 @@ import json
 import os
 import select
 import signal
-import socket
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.mount_options import parse_mount
 from tests.support.mount.etcd_process import server_pid
 from tests.support.mount.mounting import Mount, alive
+from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
 
@@ -39,8 +39,7 @@ def convert(value, code, name=""):
 
 class Etcd:
     def __init__(self):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.where = f"127.0.0.1:{free.getsockname()[1]}"
+        self.where = f"127.0.0.1:{free_port()}"
         self.mount = Mount(f"etcd={self.where}")
         self.connect = partial(http.client.HTTPConnection, self.where, timeout=30)
         self.kv, self.command = self.mount.mountpoint / "kv", ["etcdctl", f"--endpoints={self.where}"]
