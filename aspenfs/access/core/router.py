@@ -188,7 +188,7 @@ class AccessCore:
             return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
         else:
             shown = path
-        with self._entry(caller, operation, shown, audit=self._trail_for(path)) as entry:
+        with self._entry(caller, operation, shown, audit=await self._trail_for(path)) as entry:
             if path in _SEALED:
                 response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
             else:
@@ -218,16 +218,23 @@ class AccessCore:
     ) -> AuditScope:
         """Returns the record of a request to another tree."""
         hashed = await self.opened().path_hashes.load()
-        return self._entry(caller, operation, hashed(path), audit=self._trail_for(path))
+        if path.partition("/")[0] in ("forge", "forge-account"):  # the forge records the outcome itself
+            audit = self.audit if self._has_room() else self.acts
+        else:
+            audit = await self._trail_for(path)
+        return self._entry(caller, operation, hashed(path), audit=audit)
 
-    def _trail_for(self, path: str) -> Audit:
-        """Returns the trail of secrets, or another if that is full and must not block a request to `path`."""
-        try:
+    def _has_room(self) -> bool:
+        with suppress(errors.NoSpace, errors.Unavailable):
             self.audit.check_room()
-        except (errors.NoSpace, errors.Unavailable):
-            if path.partition("/")[0] in ("forge", "forge-account"):  # the forge records the outcome itself
-                return self.acts
-            if is_access_control(path):
+            return True
+        return False
+
+    async def _trail_for(self, path: str) -> Audit:
+        """Returns the trail of secrets, or another if that is full and must not block a request to `path`."""
+        if not self._has_room() and is_access_control(path):
+            found = await self.opened().mounts.find(path)
+            if found and found[0].type in routes.ROUTE_PREFIXES:  # an older engine may hide identity/
                 return Overflow(self.acts, is_own=path.endswith("-self"))
         return self.audit
 
@@ -352,9 +359,7 @@ class AccessCore:
         authorizer = Authorizer(
             identity,
             await opened.policies.acl(identity),
-            lambda operation, path: self._entry(
-                who, operation, hashed(path), identity, self._trail_for(path)
-            ),
+            lambda operation, path: self._entry(who, operation, hashed(path), identity),
             partial(self.request, caller, barrier=False),  # the VFS has waited for the store
         )
         return self._authorizers.keep(caller, authorizer, revision)

@@ -1,6 +1,7 @@
 """What a search finds in the files of a trail, and what the records of acts hold."""
 
 import json
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -9,6 +10,7 @@ from aspenfs import errors
 from aspenfs.access.core.audit.acts import ACTIVITY, ADMIN, REPEAT_NS, administering
 from aspenfs.access.core.audit.details import details_of, rights_in
 from aspenfs.access.core.audit.records import AuditRecord
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service.audit.search import AuditQuery, read_page
 from aspenfs.access.service.audit.trail import files
@@ -134,3 +136,19 @@ def test_details_show_no_credential_and_no_name_of_a_secret():
     assert rights_in("auth/userpass/users/a", {"password": 1234, "policies": "p"}) == '{"policies":"p"}'
     for path in ("old/db", "identity/entity-alias", "auth/token/create"):
         assert rights_in(path, {"name": "secret"}) == ""
+
+
+@pytest.mark.parametrize("place", ["forge", "forge-account", "identity"])
+@in_trio
+async def test_an_engine_needs_room_in_the_trail_wherever_it_is_mounted(place):
+    secrets, full = await audited()
+    await secrets("update", "secret/data/a", {"data": {"x": 1}})
+    await secrets.core.opened().mounts._change(  # release 0.2.0 could mount one at identity/
+        lambda table: table.update({place: replace(table.pop("secret"), path=place)})
+    )
+    full.is_full, path = True, f"{place}/data/a"
+    with pytest.raises(errors.NoSpace):
+        await secrets("read", path)
+    authorizer = await secrets.core.authorizer(CallerCredentials(uid=0, gid=0))
+    with pytest.raises(errors.NoSpace):
+        await authorizer.check(SecretsOperation.READ, path)
