@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from aspenfs.access.cli.requests import ask, new_request
+from aspenfs.access.cli.requests import ask, unless_older
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
 
@@ -178,8 +178,20 @@ def inherit(settings: GlobalOptions, who: str) -> None:
 
 def _edit(settings: GlobalOptions, kind: str, **changes: Any) -> str:
     """Changes or creates an entity or a group in one transaction, and returns its id."""
-    with new_request("no handler"):
-        return str(ask(settings, "update", f"identity/{kind}/edit", changes)["data"]["id"])
+    made = None
+    with unless_older(f"identity/{kind}/edit"):
+        made = ask(settings, "update", f"identity/{kind}/edit", changes)["data"]
+    if made is not None:
+        return str(made["id"])
+    if "inherit" in changes:
+        raise Failure("the daemon is older than this command", advice="upgrade it, and run `aspen restart`")
+    from aspenfs.access.cli import older_daemon
+
+    return (
+        older_daemon.link(settings, **changes)
+        if kind == "entity"
+        else older_daemon.edit_group(settings, **changes)
+    )
 
 
 def _check_free(

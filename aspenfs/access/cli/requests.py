@@ -43,14 +43,13 @@ def ask(
 
 
 @contextmanager
-def new_request(refusal: str) -> Iterator[None]:
-    """Explains the failure of a request to which daemons up to release 0.3.0 answer with `refusal`."""
+def unless_older(refusal: str) -> Iterator[None]:
+    """Suppresses the failure of a request to which daemons up to release 0.3.0 answer with `refusal`."""
     try:
         yield
     except Failure as failure:
-        if refusal in failure.message:
-            failure.advice = "the daemon is older than this command: upgrade it, and run `aspen restart`"
-        raise
+        if refusal not in failure.message:
+            raise
 
 
 # The paths at which each write makes another version, key or credential.

@@ -157,16 +157,7 @@ class IdentityEditor:
                 await self.write_alias(ENTITY, _permitted(by, "entity-alias", wanted))
             elif found.id != id_ and (holder := await self._draft.get(ENTITY, found.id)):
                 merge = _permitted(by, "entity/merge", {"to_entity_id": id_, "from_entity_ids": [holder.id]})
-                if holder.name != f"entity_{holder.id[:8]}":
-                    raise errors.InvalidArgument(
-                        f"{name!r} belongs to {holder.name}: if they are the same, merge them with "
-                        "`aspen secrets write identity/entity/merge`"
-                    )
-                if holder.policies or holder.metadata:
-                    raise errors.InvalidArgument(
-                        f"{name!r} belongs to {holder.name}, whose policies and metadata a merge would drop: "
-                        f"rename it with `aspen secrets write identity/entity/id/{holder.id} name=NAME`"
-                    )
+                check_mergeable(name, holder.id, holder.name, bool(holder.policies or holder.metadata))
                 await self.merge(merge)
         await self._inherit(ENTITY, id_, data, by)
         return SecretsResponse(data={"id": id_})
@@ -324,3 +315,17 @@ def _metadata(data: JSON, name: str) -> dict[str, str]:
     if len(found) > METADATA_MAX or any(not 0 < len(key) <= TEXT_MAX >= len(found[key]) for key in found):
         raise errors.InvalidArgument(f"{name}: {METADATA_MAX} keys of {TEXT_MAX} characters are possible")
     return found
+
+
+def check_mergeable(alias: str, id_: str, name: str, has_settings: bool) -> None:
+    """Raises InvalidArgument unless the entity that has `alias` is as a login has generated it."""
+    if name != f"entity_{id_[:8]}":
+        raise errors.InvalidArgument(
+            f"{alias!r} belongs to {name}: if they are the same, merge them with "
+            "`aspen secrets write identity/entity/merge`"
+        )
+    if has_settings:
+        raise errors.InvalidArgument(
+            f"{alias!r} belongs to {name}, whose policies and metadata a merge would drop: "
+            f"rename it with `aspen secrets write identity/entity/id/{id_} name=NAME`"
+        )

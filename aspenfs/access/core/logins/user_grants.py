@@ -55,37 +55,33 @@ class UserGrants:
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         data = request.data
-        if not (verbs := data.keys() & _VERBS):
+        if not data.keys() & _VERBS:
             return await self._users.handle(request)
-        verb, name = min(verbs), names.checked(request.path.partition("/")[2], "user name")
-        if other := data.keys() - {verb, "write", "uid", "gid", "hosts"}:
-            raise errors.InvalidArgument(f"{min(other)}: {verb} goes with uid or gid, hosts and write")
-        wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
-        if not _is_grant(replace(wanted, policies=[name.lower()])) or wanted.holder != name:
-            raise errors.InvalidArgument(
-                f"{verb}: needs a rule called user-NAME or group-NAME, in lower case"
-            )
-        if not wanted.hosts or not all(wanted.hosts):
-            raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
-        paths, writes = fields.texts(data, verb), fields.boolean(data, "write")
         subject, retry = Subject(request.caller, await self._policies.acl(request.caller)), Retry()
         while retry.attempt():
-            revision = self._users.revision
-            draft = _Draft(wanted, await self._users.all(), self._policy_rows)
-            await draft.load(subject)
-            if verb == "allow":
-                await draft.load_denials(self._policies)
-            capabilities, warnings = WRITES if writes else READS, []
-            if verb == "disallow":
-                draft.disallow(paths, only_writes=writes)
-            elif "hosts" in data:
-                draft.allow(paths, capabilities, wanted.hosts)
-                warnings = self._unknown(wanted.hosts)
-            elif lacking := draft.lacking(paths, capabilities):
-                draft.allow(lacking, capabilities, draft.common_hosts())
+            revision, expected = self._users.revision, dict[str, int]()
+            draft = GrantDraft(
+                request.path.partition("/")[2], data, await self._users.all(), self._has_policy
+            )
+            for grant in draft.grants():
+                decide(subject, SecretsOperation.READ, f"sys/policies/acl/{grant.name}").require()
+                entry = await self._policy_rows.get(ROWS + grant.name)
+                draft.texts[grant.name] = entry.value.decode() if entry else ""
+                expected[ROWS + grant.name] = entry.revision if entry else 0
+            draft.plan([rule for name in draft.denying() for rule in await self._policies.rules_of(name)])
             with suppress(errors.Conflict):
-                await self._commit(subject, draft, revision)
-                return SecretsResponse(data={"rules": list(draft.described(subject))}, warnings=warnings)
+                await self._commit(subject, draft, revision, expected)
+                break
+        shown = [
+            rule
+            for rule in draft.described()
+            if decide(subject, SecretsOperation.READ, f"auth/unix/users/{rule['name']}").is_allowed
+        ]
+        warnings = self._unknown(draft.wanted.hosts) if "allow" in data else []
+        return SecretsResponse(data={"rules": shown}, warnings=warnings)
+
+    def _has_policy(self, name: str) -> bool:
+        return self._policy_rows.stat(ROWS + name) is not None
 
     def _unknown(self, hosts: Sequence[str]) -> list[str]:
         """Returns a warning for each host that is no member. It is not refused, since it may join later."""
@@ -97,7 +93,9 @@ class UserGrants:
             if host != "*" and not any(fnmatchcase(name, host) for name in members)
         ]
 
-    async def _commit(self, subject: Subject, draft: "_Draft", revision: int) -> None:
+    async def _commit(
+        self, subject: Subject, draft: "GrantDraft", revision: int, expected: dict[str, int]
+    ) -> None:
         rows: dict[str, bytes | None] = {}
         for name, rule in draft.changed.items():
             text, former = draft.texts[name], draft.former.get(name)
@@ -105,59 +103,75 @@ class UserGrants:
             decide(subject, action, f"sys/policies/acl/{name}", data={"policy": text}).require()
             rows |= self._policies.rows(name, text) if text else {ROWS + name: None}
             action = SecretsOperation("delete" if rule is None else "update" if former else "create")
-            decide(subject, action, f"auth/unix/users/{name}", data=_fields(rule) if rule else {}).require()
+            decide(
+                subject, action, f"auth/unix/users/{name}", data=rule_fields(rule) if rule else {}
+            ).require()
         if rows:
             users = await self._users.rows(draft.changed, revision)
             await self._user_rows.commit_together(
-                {self._user_rows: users, self._policy_rows: (rows, draft.expected)}
+                {self._user_rows: users, self._policy_rows: (rows, dict.fromkeys(rows, 0) | expected)}
             )
 
 
-class _Draft:
-    """One attempt to change the grants of the uid or gid of `wanted`.
+class GrantDraft:
+    """One attempt at the request `data` for the rule `name`. It reads and writes nothing itself.
 
-    `texts` are the policies of its grants, and `changed` has the rule of each changed grant, or None.
+    Put the policies of `grants` into `texts`, and call `plan`. Then `changed` has the rule of each changed
+    grant, or None. `is_taken` returns whether a name that `users` lack is in use. Raises InvalidArgument.
     """
 
-    def __init__(self, wanted: UnixUser, users: Sequence[UnixUser], policy_rows: SealedStorage) -> None:
-        self._wanted, self._policy_rows = wanted, policy_rows
+    def __init__(
+        self, name: str, data: JSON, users: Iterable[UnixUser], is_taken: Callable[[str], bool]
+    ) -> None:
+        verb, name = min(data.keys() & _VERBS), names.checked(name, "user name")
+        if other := data.keys() - {verb, "write", "uid", "gid", "hosts"}:
+            raise errors.InvalidArgument(f"{min(other)}: {verb} goes with uid or gid, hosts and write")
+        wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
+        if not _is_grant(replace(wanted, policies=[name.lower()])) or wanted.holder != name:
+            raise errors.InvalidArgument(
+                f"{verb}: needs a rule called user-NAME or group-NAME, in lower case"
+            )
+        if not wanted.hosts or not all(wanted.hosts):
+            raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
+        self.wanted, self._verb, self._data, self._is_taken = wanted, verb, data, is_taken
         self.former = {user.name: user for user in users}
         self.changed: dict[str, UnixUser | None] = {}
         self.texts: dict[str, str] = {}
-        self.expected: dict[str, int] = {}
         self._denials = ""
-
-    def _rules(self) -> list[UnixUser]:
-        known = sorted({**self.former, **self.changed}.items())
-        return [rule for _, rule in known if rule is not None and rule.ids == self._wanted.ids]
-
-    def _grants(self) -> list[UnixUser]:
-        return list(filter(_is_grant, self._rules()))
-
-    async def load(self, subject: Subject) -> None:
         for rule in self.former.values():
-            if rule.holder == self._wanted.name and rule.ids != self._wanted.ids:
+            if rule.holder == name and rule.ids != wanted.ids:
                 raise errors.InvalidArgument(
                     f"the rule {rule.name} is for another uid or gid: give the number"
                 )
-        for grant in self._grants():
-            decide(subject, SecretsOperation.READ, f"sys/policies/acl/{grant.name}").require()
-            entry = await self._policy_rows.get(ROWS + grant.name)
-            self.texts[grant.name] = entry.value.decode() if entry else ""
-            self.expected[ROWS + grant.name] = entry.revision if entry else 0
 
-    async def load_denials(self, policies: PolicyStore) -> None:
-        first = self.former.get(self._wanted.name)
-        if (
-            first is None
-            or not _is_grant(first)
-            or not all(_covers(first, one) for one in self._wanted.hosts)
-        ):
-            held = {self._wanted.name, *(first.policies if first else ())}
-            found = [rule for name in held for rule in await policies.rules_of(name)]
-            self._denials = "".join(
-                sorted({_line(one.path, ["deny"]) for one in found if one.allows & rules.DENY})
-            )
+    def _rules(self) -> list[UnixUser]:
+        known = sorted({**self.former, **self.changed}.items())
+        return [rule for _, rule in known if rule is not None and rule.ids == self.wanted.ids]
+
+    def grants(self) -> list[UnixUser]:
+        return list(filter(_is_grant, self._rules()))
+
+    def denying(self) -> set[str]:
+        """Returns the policies whose denials a new grant must repeat."""
+        first = self.former.get(self.wanted.name)
+        is_covered = first and _is_grant(first) and all(_covers(first, one) for one in self.wanted.hosts)
+        if is_covered or self._verb == "disallow":
+            return set()
+        return {self.wanted.name, *(first.policies if first else ())}
+
+    def plan(self, held: Iterable[rules.AclRule]) -> None:
+        """Applies the request. `held` are the rules of the policies that `denying` names."""
+        self._denials = "".join(
+            sorted({_line(one.path, ["deny"]) for one in held if one.allows & rules.DENY})
+        )
+        paths, writes = fields.texts(self._data, self._verb), fields.boolean(self._data, "write")
+        capabilities = WRITES if writes else READS
+        if self._verb == "disallow":
+            self.disallow(paths, only_writes=writes)
+        elif "hosts" in self._data:
+            self.allow(paths, capabilities, self.wanted.hosts)
+        elif lacking := self.lacking(paths, capabilities):
+            self.allow(lacking, capabilities, self.common_hosts())
 
     def lacking(self, paths: Sequence[str], capabilities: Sequence[str]) -> list[str]:
         """Returns the paths that no grant has with these capabilities."""
@@ -169,7 +183,7 @@ class _Draft:
 
         Release 0.3.0 used the hosts that were named last, and its scripts must not grant more now.
         """
-        own = [rule for rule in self._rules() if rule.holder == self._wanted.name]
+        own = [rule for rule in self._rules() if rule.holder == self.wanted.name]
         named = sorted({"*"}.union(*(rule.hosts for rule in own)))
         if not (common := [host for host in named if all(_covers(rule, host) for rule in own)]):
             raise errors.InvalidArgument(
@@ -178,7 +192,7 @@ class _Draft:
         return common
 
     def allow(self, paths: Sequence[str], capabilities: Sequence[str], hosts: Sequence[str]) -> None:
-        grant = next((one for one in self._grants() if {*one.hosts} == {*hosts}), None) or self._new(hosts)
+        grant = next((one for one in self.grants() if {*one.hosts} == {*hosts}), None) or self._new(hosts)
         text = self.texts.get(grant.name) or self._denials
         had = _capabilities(text)
         if lines := [_line(path, capabilities) for path in paths if {*capabilities} - {*had.get(path, ())}]:
@@ -189,17 +203,16 @@ class _Draft:
         """Returns a grant under a free name: a policy that has lost its rule must not come back with it."""
         if len(self.former) >= USERS_MAX:
             raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
-        name, numbers = self._wanted.name, count(2)
-        while name in self.former or name in self.changed or self._policy_rows.stat(ROWS + name):
-            name = names.checked(f"{self._wanted.name}.grant-{next(numbers)}", "user name")
-        self.expected[ROWS + name] = 0
-        return replace(self._wanted, name=name, policies=[name], hosts=sorted({*hosts}))
+        name, numbers = self.wanted.name, count(2)
+        while name in self.former or name in self.changed or self._is_taken(name):
+            name = names.checked(f"{self.wanted.name}.grant-{next(numbers)}", "user name")
+        return replace(self.wanted, name=name, policies=[name], hosts=sorted({*hosts}))
 
     def disallow(self, paths: Sequence[str], *, only_writes: bool) -> None:
         """Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named."""
         kept: list[tuple[list[str], Sequence[str], Sequence[str]]] = []
-        missing, named = {*paths}, self._wanted.hosts
-        for grant in self._grants():
+        missing, named = {*paths}, self.wanted.hosts
+        for grant in self.grants():
             had = _capabilities(self.texts[grant.name])
             found = [
                 path for path in paths if {*had.get(path, ())} - {"deny", *(READS if only_writes else ())}
@@ -222,7 +235,7 @@ class _Draft:
             )
         for arguments in kept:
             self.allow(*arguments)
-        for grant in self._grants():
+        for grant in self.grants():
             if grant.name in self.changed and not self.texts[grant.name]:
                 policies = [policy for policy in grant.policies if policy != grant.name]
                 self.changed[grant.name] = replace(grant, policies=policies) if policies else None
@@ -237,11 +250,9 @@ class _Draft:
             )
         self.texts[grant.name], self.changed[grant.name] = text, grant
 
-    def described(self, subject: Subject) -> Iterator[JSON]:
+    def described(self) -> Iterator[JSON]:
         """Yields the hosts of each rule, the capabilities of its grant by path, and its other policies."""
         for rule in self._rules():
-            if not decide(subject, SecretsOperation.READ, f"auth/unix/users/{rule.name}").is_allowed:
-                continue
             others = [policy for policy in rule.policies if policy != rule.name or not _is_grant(rule)]
             paths = _capabilities(self.texts.get(rule.name, ""))
             yield {"name": rule.name, "hosts": list(rule.hosts), "paths": paths, "policies": others}
@@ -257,7 +268,7 @@ def _is_grant(rule: UnixUser) -> bool:
     return rule.name.startswith(("user-", "group-")) and rule.name in rule.policies
 
 
-def _fields(rule: UnixUser) -> JSON:
+def rule_fields(rule: UnixUser) -> JSON:
     number = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
     return {**number, "policies": rule.policies, **({} if "*" in rule.hosts else {"hosts": rule.hosts})}
 

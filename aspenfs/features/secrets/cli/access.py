@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask, new_request
+from aspenfs.access.cli.requests import ask, unless_older
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
@@ -76,8 +76,13 @@ def _change_grants(
         **({"hosts": [host for given in hosts for host in given.split(",")]} if hosts else {}),
         "write": writes,
     }
-    with new_request("allow is unknown"):
-        rules = ask(settings, "update", f"auth/unix/users/{kind}-{name}".lower(), data)["data"]["rules"]
+    first, rules = f"{kind}-{name}".lower(), None
+    with unless_older("allow is unknown"):
+        rules = ask(settings, "update", f"auth/unix/users/{first}", data)["data"]["rules"]
+    if rules is None:
+        from aspenfs.access.cli import older_daemon
+
+        rules = older_daemon.change_grants(settings, first, data)
     lines, who = [], user if kind == "user" else f"{user}, as a primary group,"
     for rule in rules:
         where = "" if "*" in rule["hosts"] else f" on {', '.join(rule['hosts']) or 'no host'}"
@@ -141,8 +146,13 @@ def guard(settings: GlobalOptions, prefix: str, remove: bool) -> None:
     Users whom a policy allows `keys/PREFIX/…` find its keys below secrets/keys/: `aspen secrets allow ann
     keys/PREFIX/`.
     """
-    with new_request("kv.guard"), failures(), settings.client() as client:
+    done = None
+    with unless_older("kv.guard"), failures(), settings.client() as client:
         done = client.call("kv.guard", prefix=os.fsencode(prefix), remove=remove).result
+    if done is None:
+        from aspenfs.access.cli import older_daemon
+
+        done = older_daemon.guard(settings, os.fsencode(prefix), remove)
     click.echo(f"{done['path']} is {'open to all' if remove else 'closed to all but root'}")
     for warning in done["warnings"]:
         click.echo(f"aspen: {warning}", err=True)
