@@ -9,7 +9,7 @@ value is bound to its location: copied to another name, mount or cluster, it can
 The nonce can be constant because each row key encrypts one plaintext only (`seal/keyring.py`).
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from cryptography.exceptions import InvalidTag
@@ -43,6 +43,7 @@ _NONCE: Final = bytes(12)
 _PAGE: Final = 256  # names read at a time
 
 GuardedChanges = tuple[Mapping[str, bytes | None], Mapping[str, int]]  # the arguments of a commit
+Commit = Callable[[Mapping[str, bytes | None], Mapping[str, int]], Awaitable[int]]  # one that adds other rows
 
 
 class StorageEntry(NamedTuple):

@@ -145,6 +145,18 @@ def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None
     assert subprocess.call(["cat", file], user=4711, group=4711, extra_groups=[])
 
 
+def test_a_token_of_the_forge_is_made_with_its_policy_and_role_or_not_at_all(aspen: Aspen) -> None:
+    aspen("secrets write identity/entity name=gone disabled=true")
+    policies = aspen("secrets policy ls")
+    assert "disabled" in aspen("forge token gone --read whole", REFUSED)
+    assert aspen("secrets policy ls") == policies
+    aspen("secrets read auth/token/roles/forge-gone", REFUSED)
+    aspen("identity enable gone")
+    assert 'path "forge/whole"' in aspen("forge token gone --read whole")
+    assert aspen("secrets policy ls") != policies
+    assert "gone" in aspen("secrets read auth/token/roles/forge-gone --field allowed_entity_aliases")
+
+
 def test_guard_closes_the_directory_of_the_keys_to_its_owner_too(alone: Mount, aspen: Aspen) -> None:
     aspen("kv put /service/password hidden")
     os.chown(directory := alone.mountpoint / "kv/%empty/service", 4711, 4711)

@@ -106,11 +106,13 @@ class TokenRoles:
             case SecretsOperation.DELETE:
                 await self._storage.commit({f"role/{name}": None})
             case _:
-                role = _changed(
-                    await self.get(name) or TokenRole(name=names.checked(name, "role name")), data
-                )
-                await self._storage.commit({f"role/{name}": json.dumps(asdict(role)).encode()})
+                await self._storage.commit((await self.changed(name, data))[1])
         return DONE
+
+    async def changed(self, name: str, data: JSON) -> tuple[TokenRole, dict[str, bytes | None]]:
+        """Returns a role as a write of `data` leaves it, and the row to store."""
+        role = _changed(await self.get(name) or TokenRole(name=names.checked(name, "role name")), data)
+        return role, {f"role/{name}": json.dumps(asdict(role)).encode()}
 
 
 def _changed(role: TokenRole, data: JSON) -> TokenRole:

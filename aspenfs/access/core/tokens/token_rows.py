@@ -25,7 +25,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from aspenfs import errors, limits
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.storage import Commit, EngineStorage
 from aspenfs.access.core.tokens.batch_tokens import BatchTokenCipher, is_batch
 from aspenfs.access.core.tokens.cutoffs import Cutoff, Cutoffs
 from aspenfs.access.core.tokens.digests import CredentialDigests
@@ -205,7 +205,12 @@ class TokenRows:
                 found = again
 
     async def add(
-        self, token: Token, secret: str, parent: StoredToken | None, guards: Mapping[str, int] = {}
+        self,
+        token: Token,
+        secret: str,
+        parent: StoredToken | None,
+        guards: Mapping[str, int] = {},
+        commit: Commit | None = None,
     ) -> tuple[str, Token]:
         """Stores a new token. Returns the token string (`secret`, or random if that is empty) and the token
         with its accessor.
@@ -224,7 +229,7 @@ class TokenRows:
         expected = {f"id/{parent.id}": parent.revision} if parent is not None else {}
         if secret and self._storage.stat(f"id/{id_}") is not None:
             raise errors.AlreadyExists("cannot create a token with a duplicate ID")
-        await self._storage.commit(changes, {**expected, **guards, f"id/{id_}": 0})
+        await (commit or self._storage.commit)(changes, {**expected, **guards, f"id/{id_}": 0})
         return shown, token
 
     async def change(self, found: StoredToken, token: Token, *markers: str) -> None:
@@ -250,12 +255,16 @@ class TokenRows:
     def accessors(self) -> list[str]:
         return self._storage.names("accessor/")
 
-    async def revoke(self, *ids: str) -> None:
-        """Revokes the tokens with these IDs, with all their descendants and secret leases."""
+    async def revoke(self, *ids: str, commit: Commit | None = None) -> None:
+        """Revokes the tokens with these IDs, with all their descendants and secret leases.
+
+        `commit` makes the first transaction, even if there is no token.
+        """
         left, gone = list(ids), []
-        while left:
+        while left or commit:
             batch, left = left[:_BATCH], left[_BATCH:]
-            gone += await self._remove(batch)
+            gone += await self._remove(batch, commit=commit)
+            commit = None
             left += self._children(batch)
         await self._finish(gone)
 
@@ -320,7 +329,9 @@ class TokenRows:
                 await self.change(known, replace(known.token, parent=""))
                 return
 
-    async def _remove(self, ids: Sequence[str], due_ns: int = 0) -> list[tuple[str, str]]:
+    async def _remove(
+        self, ids: Sequence[str], due_ns: int = 0, commit: Commit | None = None
+    ) -> list[tuple[str, str]]:
         """Deletes these tokens, but not their children. Returns (ID, accessor) for each token deleted.
 
         With `due_ns`, only tokens expired by then are deleted, and Conflict is raised if one is renewed
@@ -341,8 +352,8 @@ class TokenRows:
             gone.append((id_, token.accessor))
             changes |= dict.fromkeys((f"id/{id_}", f"accessor/{token.accessor}", *_links(id_, token)))
             changes |= {f"ended/{id_}": token.accessor.encode(), f"orphaning/{id_}": None}
-        if changes:
-            await self._storage.commit(changes, expected)
+        if changes or commit:
+            await (commit or self._storage.commit)(changes, expected)
         return gone
 
     async def _finish(self, gone: Sequence[tuple[str, str]]) -> None:

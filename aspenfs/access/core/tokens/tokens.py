@@ -22,7 +22,7 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.storage import Commit, EngineStorage
 from aspenfs.access.core.tokens import new_token
 from aspenfs.access.core.tokens.batch_tokens import is_batch
 from aspenfs.access.core.tokens.leases import LeaseHolder
@@ -191,6 +191,7 @@ class Tokens:
         secret: str = "",
         parent: StoredToken | None = None,
         guards: Mapping[str, int] = {},
+        commit: Commit | None = None,
     ) -> CreatedToken:
         """Creates a token without any permission check, and sets its accessor and times.
 
@@ -203,9 +204,11 @@ class Tokens:
         else:
             token = replace(token, renewable=False)
         if token.kind == "batch":
+            if commit:
+                await commit({}, {})
             token = replace(token, renewable=False)
             return CreatedToken(await self._auth(token, await self._rows.seal(token)), token, warnings)
-        shown, token = await self._rows.add(token, secret, parent, guards)
+        shown, token = await self._rows.add(token, secret, parent, guards, commit)
         return CreatedToken(await self._auth(token, shown), token, warnings)
 
     async def login(self, response: SecretsResponse, path: str) -> SecretsResponse:
@@ -353,7 +356,16 @@ class Tokens:
 
     # --- creating ---
 
-    async def _create(self, request: SecretsRequest, role: TokenRole | None) -> SecretsResponse:
+    async def create_with_role(
+        self, request: SecretsRequest, settings: JSON, commit: Commit
+    ) -> SecretsResponse:
+        """Answers create/ROLE, and writes `settings` to that role with the same call of `commit`."""
+        role, row = await self._roles.changed(request.path.removeprefix("create/"), settings)
+        return await self._create(request, role, lambda rows, expected: commit({**rows, **row}, expected))
+
+    async def _create(
+        self, request: SecretsRequest, role: TokenRole | None, commit: Commit | None = None
+    ) -> SecretsResponse:
         retry = Retry("the token that creates this one changes all the time: try again")
         while retry.attempt():
             parent = await self._own(request.caller) if request.caller.token or request.caller.shown else None
@@ -375,7 +387,9 @@ class Tokens:
             if secret:
                 new_token.check_own_id(secret, token, sudo)
             try:
-                made = await self.create(token, secret=secret, parent=parent if token.parent else None)
+                made = await self.create(
+                    token, secret=secret, parent=parent if token.parent else None, commit=commit
+                )
                 return SecretsResponse(auth=made.auth, warnings=[*warnings, *made.warnings])
             except errors.AlreadyExists as error:
                 raise errors.InvalidArgument(str(error)) from None

@@ -20,6 +20,8 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.access.core.decision import Decision, Listed, Subject, decide
+from aspenfs.access.core.joint_requests import joint_requests, with_system_rows
+from aspenfs.access.core.policies.policy_store import ROWS as POLICIES
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.storage import EngineStorage
@@ -27,11 +29,14 @@ from aspenfs.access.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
 from aspenfs.features.secrets.api import is_unversioned
+from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.lru import Lru
+from aspenfs.state_machine.retry import Retry
 
 _EXPORTS, _CLIENTS = "export/", "client/"
 _KEY_BYTES: Final = 32
 _EXPORTS_KEPT: Final = 1_000
+CLIENTS_AT_ONCE: Final = (TXN_OPS_MAX - 2) // 6  # in a transaction: six rows each, an export and its policy
 _RENEWED_BELOW: Final = 0.9  # of its TTL; so a token ends about a TTL after its last use
 _READS: Final = ("read", "list")
 _WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
@@ -170,19 +175,47 @@ class Registry:
         return rules
 
     async def delete(self, name: str, by: CallerCredentials) -> list[str]:
-        """Revokes the tokens of an export's clients and deletes it. Returns the names of those clients."""
-        await self.require(name)
-        clients = await self._revoke_all(name, by)
-        if not await self._has_foreign_policy(name):
-            await self._secrets.request(by, SecretsOperation.DELETE, _policy_path(name), {})
-        await (await self._storage()).commit({_EXPORTS + name: None})
-        return clients + await self._revoke_all(name, by)  # those that were added meanwhile
+        """Deletes an export with its policy and its clients' tokens. Returns the names of those clients.
+
+        One transaction ends all access. Clients beyond CLIENTS_AT_ONCE follow, also in a repeated call.
+        """
+        retry = Retry()
+        while retry.attempt():
+            if not (clients := (await self._clients_of(name))[:CLIENTS_AT_ONCE]):
+                await self.require(name)
+            with suppress(errors.Conflict):
+                await self._remove(clients, by, name)
+                break
+        return clients + await self._revoke_all(name, by)  # also those that were added meanwhile
+
+    async def _clients_of(self, name: str) -> list[str]:
+        return [client for client, (export, _) in (await self._clients()).items() if export == name]
 
     async def _revoke_all(self, name: str, by: CallerCredentials) -> list[str]:
-        clients = [client for client, (export, _) in (await self._clients()).items() if export == name]
-        for client in clients:
-            await self.revoke(client, by)
+        clients = await self._clients_of(name)
+        for at in range(0, len(clients), CLIENTS_AT_ONCE):
+            await self._remove(clients[at : at + CLIENTS_AT_ONCE], by)
         return clients
+
+    async def _remove(self, clients: Sequence[str], by: CallerCredentials, export: str = "") -> None:
+        """Deletes clients with their tokens, and `export` with its policy, in one transaction.
+
+        Raises Conflict if one of them changes meanwhile.
+        """
+        opened, storage = await self._opened(), await self._storage()
+        rows, policy = [_CLIENTS + client for client in clients], f"{POLICIES}export-{export}"
+        every = [*rows, _EXPORTS + export, policy] if export else rows
+        expected = {row: found.revision if (found := storage.stat(row)) else 0 for row in every}
+        accessors = [_client_row(entry.value)[1] for entry in await storage.get_many(rows) if entry]
+        requests = [(_UPDATE, "auth/token/revoke-accessor", {"accessor": one}) for one in accessors]
+        if export and await self._has_foreign_policy(export):
+            every.remove(policy)
+        elif export:
+            requests.append((SecretsOperation.DELETE, _policy_path(export), {}))
+        async with joint_requests(self._secrets, by, *requests):
+            tokens = [await opened.tokens.rows.by_accessor(one) for one in accessors]
+            commit = with_system_rows(opened, (dict.fromkeys(every), expected))
+            await opened.tokens.rows.revoke(*(token.id for token in tokens if token), commit=commit)
 
     # --- clients ---
 
@@ -229,15 +262,12 @@ class Registry:
         return auth
 
     async def revoke(self, client: str, by: CallerCredentials) -> None:
-        storage = await self._storage()
-        if (row := await storage.get(_CLIENTS + client)) is None:
+        if (await self._storage()).stat(_CLIENTS + client) is None:
             raise errors.NotFound(
                 f"there is no client {client}: `aspen client list` shows those that exist; to end one that "
                 "logs in, disable its identity"
             )
-        accessor = _client_row(row.value)[1]
-        await self._secrets.request(by, _UPDATE, "auth/token/revoke-accessor", {"accessor": accessor})
-        await storage.commit({_CLIENTS + client: None}, {_CLIENTS + client: row.revision})
+        await self._remove([client], by)
 
     # --- admission ---
 

@@ -227,11 +227,11 @@ class Forge:
         repository = self.find(name)
         head = _head(settings.pop("branch")) if "branch" in settings else None
         repository.settings.check_admin(who, "change it")
-        change_settings(repository.settings, settings)  # a wrong value must not leave half a change
-        if head is not None:
-            change = RefChange(b"HEAD", repository.refs.get(b"HEAD"), head)
-            await change_refs(repository, [change], who, self.clock.time_ns())
-        return await self._set(repository, who, settings)
+        if head is None:
+            return await self._set(repository, who, settings)
+        change = RefChange(b"HEAD", repository.refs.get(b"HEAD"), head)
+        await change_refs(repository, [change], who, self.clock.time_ns(), settings=settings)
+        return repository.settings
 
     async def set_policy(
         self, name: str, who: Principal, text: str, expected: str | None = None

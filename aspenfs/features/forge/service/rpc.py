@@ -1,4 +1,4 @@
-"""The control methods behind `aspen forge`: create, list, change, rename, delete, gc, fsck and mirror."""
+"""The control methods behind `aspen forge`: create, list, change, rename, delete, gc, fsck, mirror, token."""
 
 import os
 from collections.abc import Mapping
@@ -9,9 +9,14 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core import fields
 from aspenfs.access.core.fields import duration_s
+from aspenfs.access.core.joint_requests import joint_requests, with_system_rows
+from aspenfs.access.core.request import SecretsOperation, SecretsRequest
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.control.command import Call, Command
 from aspenfs.features.forge.core import remotes
+from aspenfs.features.forge.core.named_token import NamedToken
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import lfs, mirrors
@@ -120,7 +125,20 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
         service.host.ssh.configure(settings)
         return {"socket": str(service.host.ssh.path), "uid": os.geteuid()}
 
+    async def token(call: Call) -> Mapping[str, Any]:
+        params, core, update = call.params, service.secrets, SecretsOperation.UPDATE
+        read, write, checks = (fields.texts(params, name) for name in ("read", "write", "checks"))
+        wanted = NamedToken(fields.text(params, "name"), read, write, checks, fields.text(params, "ttl", ""))
+        by = CallerCredentials(uid=call.uid, gid=call.gid, pid=call.pid)
+        async with joint_requests(core, by, *((update, *one) for one in wanted.requests.items())) as caller:
+            opened = core.opened()
+            commit = with_system_rows(opened, (opened.policies.rows(wanted.policy, wanted.text), {}))
+            request = SecretsRequest(update, f"create/{wanted.role}", wanted.fields, caller)
+            made = await opened.tokens.create_with_role(request, wanted.role_fields, commit)
+        return {"auth": made.auth, "warnings": made.warnings}
+
     handlers = {
+        "token": token,
         "ssh": ssh,
         "gc": gc,
         "fsck": fsck,

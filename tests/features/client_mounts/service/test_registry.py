@@ -1,4 +1,4 @@
-"""No client of a deleted export is admitted to a new one of that name."""
+"""An export is deleted as a whole, and none of its clients is admitted to a new one of that name."""
 
 from contextlib import suppress
 
@@ -22,16 +22,54 @@ async def test_a_client_that_is_added_during_the_deletion_is_revoked(monkeypatch
     await registry.put(EXPORT, None, ROOT)
     await registry.add("web", "early", 3600, ROOT)
 
-    async def revoke(client, by):
+    async def remove(*arguments):
         if not late:
             late.append(await registry.add("web", "late", 3600, ROOT))
         elif is_interrupted:
             raise errors.Unavailable
-        await Registry.revoke(registry, client, by)
+        await Registry._remove(registry, *arguments)
 
     with monkeypatch.context() as patch, suppress(errors.Unavailable):
-        patch.setattr(registry, "revoke", revoke)
+        patch.setattr(registry, "_remove", remove)
         assert await registry.delete("web", ROOT) == ["early", "late"]
     await registry.put(EXPORT, None, ROOT)
     with pytest.raises(errors.AccessDenied):
         await registry.check(late[0]["client_token"], "web", "")
+
+
+@pytest.mark.parametrize("count", [0, 21, 50])
+@in_trio
+async def test_the_first_commit_deletes_all_that_fits_and_a_repetition_the_rest(monkeypatch, count):
+    secrets = await Secrets().init()
+    registry, opened = Registry(secrets.core), secrets.core.opened()
+    await registry.put(EXPORT, None, ROOT)
+    tokens = [(await registry.add("web", f"c{n}", 3600, ROOT))["client_token"] for n in range(count)]
+
+    async def valid():
+        return sum([await opened.tokens.rows.find(token) is not None for token in tokens])
+
+    async def lose_quorum(revision):
+        raise errors.Unavailable
+
+    with monkeypatch.context() as patch:
+        patch.setattr(secrets.store, "committed", lose_quorum)
+        with pytest.raises(errors.Unavailable):
+            await registry.delete("web", ROOT)
+    assert (await registry.find("web"), await opened.policies.text("export-web")) == (None, None)
+    assert await valid() == len(await registry.clients()) == max(0, count - 21)
+    with suppress(errors.NotFound):
+        await registry.delete("web", ROOT)
+    assert (await valid(), await registry.clients()) == (0, [])
+
+
+@in_trio
+async def test_a_deletion_that_lacks_one_right_changes_nothing():
+    secrets = await Secrets().init()
+    registry = Registry(secrets.core)
+    await registry.put(EXPORT, None, ROOT)
+    token = (await registry.add("web", "c", 3600, ROOT))["client_token"]
+    await secrets("update", "sys/policy/p", {"policy": 'path "auth/*" { capabilities = ["update"] }'})
+    await secrets("update", "auth/unix/users/u", {"uid": 7, "policies": "p"})
+    with pytest.raises(errors.AccessDenied):
+        await registry.delete("web", CallerCredentials(uid=7, gid=7))
+    assert (await registry.check(token, "web", "")).client == "c"

@@ -7,7 +7,7 @@ results that allowed the update.
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
@@ -20,7 +20,7 @@ from aspenfs.features.forge.core.branch_protection import (
     unmet_requirements,
 )
 from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, printable_ref
-from aspenfs.features.forge.core.policy import RefRule, pack_settings
+from aspenfs.features.forge.core.policy import RefRule, change_settings, pack_settings
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import default_branch, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
@@ -82,6 +82,7 @@ async def change_refs(
     merging: TrackerItem | None = None,
     closes: bool = False,
     source: str = "",
+    settings: Mapping[str, Any] | None = None,
     confirm: Callable[[], Awaitable[Principal]] | None = None,
 ) -> RefUpdateResult:
     """Updates all of the given refs or none. Returns once the store has accepted the transaction
@@ -91,6 +92,7 @@ async def change_refs(
     from whose head it made the new commit. With `closes`, commits that are merged or reach the default branch
     close the issues that they name; copies of a history, such as mirrors, leave it out. `source` is as for
     `PatchPush`. `confirm` identifies the user anew before the commit, and raises if its access has ended.
+    An admin's `settings` for `change_settings` are part of the transaction.
 
     Raises Stale if a ref's value is not `old`, NotPermitted if the policy forbids the update, InvalidArgument
     for an invalid name or a missing object, AlreadyExists if a name conflicts with another ref, and
@@ -106,7 +108,9 @@ async def change_refs(
     with recorded_push(repository.settings.name, who, changes, act="git.merge" if merging else "git.push"):
         while retry.attempt():
             attempt = _Attempt(repository, who, now_ns, after)
-            plan = await attempt.plan(changes, proposals, merging, follows=True, closes=closes)
+            plan = await attempt.plan(
+                changes, proposals, merging, follows=True, closes=closes, settings=settings
+            )
             present = await confirm() if confirm else who
             if (present.names, present.ids) != (who.names, who.ids):  # other rules may apply
                 who = present
@@ -177,6 +181,7 @@ class _Attempt:
         *,
         follows: bool = False,
         closes: bool = False,
+        settings: Mapping[str, Any] | None = None,
     ) -> TxnBuilder:
         for count, change in enumerate(changes, 1):
             if not count % 16:
@@ -190,7 +195,7 @@ class _Attempt:
         ]
         for change in branches if follows else ():
             await self._follow(change)
-        self._settle_default_branch()
+        self._settle_settings(settings)
         for change in branches if closes else ():
             await self._close_issues(change)
         return self._finish()
@@ -348,7 +353,8 @@ class _Attempt:
         if patches:
             self.patches.append(_plan_merged(ledger, self._plan, patches[0], commit, self._who, self._now_ns))
 
-    def _settle_default_branch(self) -> None:
+    def _settle_settings(self, wanted: Mapping[str, Any] | None) -> None:
+        """Plans the default branch and the `wanted` settings, which share a row."""
         repository, settings = self._repository, None
         if b"HEAD" in self._after:
             settings = default_branch.choose(repository)
@@ -356,6 +362,9 @@ class _Attempt:
             head, settings = adopted
             self._written.append(head)
             self._plan.compares.append(self._all_refs_same)
+        if wanted:
+            self._settings.check_admin(self._who, "change it")
+            settings = change_settings(settings or self._settings, wanted)
         if settings is not None:
             self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))
 

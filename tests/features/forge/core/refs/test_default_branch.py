@@ -61,3 +61,15 @@ async def test_of_two_first_pushes_at_once_the_earlier_one_gives_the_default(tea
     team.store.overtaking = lambda: team.push("refs/heads/main", team.first)
     await team.push("refs/heads/dev", team.first)
     assert team.ref("HEAD") == "ref: refs/heads/main"
+
+
+@in_team
+async def test_the_branch_and_other_settings_change_in_one_commit(team: Team) -> None:
+    await begin(team)
+    before = team.store.revision
+    changed = await team.forge.change("new", ADMIN, branch="trunk", description="both")
+    assert (team.ref("HEAD"), changed.description) == ("ref: refs/heads/trunk", "both")
+    assert (changed.is_branch_chosen, team.store.revision) == (True, before + 1)
+    team.store.overtaking = lambda: team.forge.change("new", ADMIN, readers=["bob"])
+    changed = await team.forge.change("new", ADMIN, branch="trunk", description="again")
+    assert (changed.description, [*changed.readers]) == ("again", ["bob"])
