@@ -18,6 +18,7 @@ from aspenfs.daemon import last_mount
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.fuse import mounts
 from aspenfs.host import identity
+from aspenfs.host.mount_table import read_mounts
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory, runtime_path
 from aspenfs.host.problem import ClusterProblem
 
@@ -125,7 +126,7 @@ def _stale_mountpoint(directory: StateDirectory) -> str | None:
         connection = int(directory.lock.read_text(encoding="ascii"))
     except (OSError, ValueError):
         return None
-    table = mounts.parse_mountinfo(mounts.MOUNTINFO.read_bytes())
+    table = read_mounts()
     return next((mount.mountpoint for mount in table if mounts.is_of(mount, connection)), None)
 
 
@@ -208,7 +209,7 @@ def _user(uid: int | None) -> str:
 
 def _readable_status(owner: int | None) -> str | None:
     """Returns the path of a `cluster/status` that this user can read in one of `owner`'s mounts, or None."""
-    for mount in mounts.parse_mountinfo(mounts.MOUNTINFO.read_bytes()):
+    for mount in read_mounts():
         if mount.fs_type != "fuse.aspen" or f"user_id={owner or 0}" not in mount.super_options:
             continue
         if mounts.probe(mount.mountpoint) is mounts.MountState.SERVED:

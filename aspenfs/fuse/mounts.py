@@ -9,16 +9,16 @@ import ctypes
 import enum
 import errno
 import os
-import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-MOUNTINFO: Final = Path("/proc/self/mountinfo")
+from aspenfs.host.mount_table import MountInfo, parse_mountinfo, read_mounts
+
 FUSECTL: Final = Path("/sys/fs/fuse/connections")
 BDI: Final = Path("/sys/class/bdi")
 OUR_TYPES: Final = frozenset({"fuse", "fuse.aspen"})
@@ -26,24 +26,6 @@ PROBE_S: Final = 2.0  # a live daemon answers within this, or counts as hung
 
 _STACKED_MAX: Final = 16  # mounts one over the other that `recover_stale` takes away in one call
 _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8  # umount2(2)
-_OCTAL: Final = re.compile(rb"\\([0-3][0-7]{2})")
-
-
-class MountInfo(NamedTuple):
-    """One line of /proc/self/mountinfo (proc_pid_mountinfo(5)). Undecodable bytes in paths become
-    surrogates.
-    """
-
-    mount_id: int
-    parent_id: int
-    major: int
-    minor: int  # of the superblock; for a FUSE mount also its connection number
-    root: str  # the directory of the file system that is mounted, "/" but for bind mounts
-    mountpoint: str
-    options: tuple[str, ...]
-    fs_type: str
-    source: str
-    super_options: tuple[str, ...]
 
 
 class MountState(enum.Enum):
@@ -56,45 +38,10 @@ class MountState(enum.Enum):
 # --- the table ---
 
 
-def parse_mountinfo(text: bytes) -> list[MountInfo]:
-    """Parses a mountinfo file into mounts, in the kernel's order. Skips malformed lines."""
-    mounts = []
-    for line in text.splitlines():
-        fields = line.split(b" ")
-        try:
-            dash = fields.index(b"-", 6)  # after six fixed fields come any number of optional ones
-            major, minor = fields[2].split(b":")
-            fs_type, source, super_options = fields[dash + 1 : dash + 4]
-            mounts.append(
-                MountInfo(
-                    int(fields[0]),
-                    int(fields[1]),
-                    int(major),
-                    int(minor),
-                    _unescaped(fields[3]),
-                    _unescaped(fields[4]),
-                    tuple(_unescaped(fields[5]).split(",")),
-                    _unescaped(fs_type),
-                    _unescaped(source),
-                    tuple(_unescaped(super_options).split(",")),
-                )
-            )
-        except ValueError:
-            continue
-    return mounts
-
-
-def _unescaped(field: bytes) -> str:
-    """Decodes a mountinfo field, in which blank, tab, newline, backslash and # are escaped as three octal
-    digits.
-    """
-    return os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), field))
-
-
 def find_mount(directory: str | os.PathLike[str]) -> MountInfo | None:
     """Returns the topmost mount exactly at `directory`, or None. Never accesses that mount."""
     wanted = os.path.abspath(directory)
-    mounts = parse_mountinfo(MOUNTINFO.read_bytes())
+    mounts = read_mounts()
     found = _topmost(mounts, wanted)
     if found is None and wanted != "/":
         # The parents may be symbolic links, the mountpoint itself not: the table has real paths.
@@ -108,7 +55,7 @@ def mountpoints_below(directory: str | os.PathLike[str]) -> list[str]:
     mount = find_mount(directory)
     if mount is None:
         return []
-    table = parse_mountinfo(MOUNTINFO.read_bytes())
+    table = read_mounts()
     return [each.mountpoint for each in table if each.mountpoint.startswith(f"{mount.mountpoint}/")]
 
 
@@ -249,7 +196,7 @@ def abort(connection: int, *, fusectl: Path = FUSECTL) -> None:
     if control.exists():
         control.write_text("1\n")
         return
-    for mount in parse_mountinfo(MOUNTINFO.read_bytes()):
+    for mount in read_mounts():
         if is_of(mount, connection):
             try:
                 _umount2(mount.mountpoint, _MNT_FORCE | _UMOUNT_NOFOLLOW)

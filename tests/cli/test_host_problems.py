@@ -53,7 +53,7 @@ def mountpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     (path / "cluster").mkdir(parents=True)
     (path / "cluster/status").touch()
     (tmp_path / "mountinfo").write_text(f"9 1 0:77 / {path} rw - fuse.aspen aspen:c rw,user_id=0\n")
-    monkeypatch.setattr(mounts, "MOUNTINFO", tmp_path / "mountinfo")
+    monkeypatch.setattr("aspenfs.host.mount_table.MOUNTINFO", tmp_path / "mountinfo")
     monkeypatch.setattr(mounts, "probe", lambda _: mounts.MountState.SERVED)
     return path
 

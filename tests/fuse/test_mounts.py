@@ -188,6 +188,6 @@ def test_set_read_ahead_changes_the_mount_and_nothing_else(mountpoint: Path) -> 
 def test_abort_reports_a_forced_unmount_that_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table = tmp_path / "mountinfo"
     table.write_text(f"55 22 0:51 / {tmp_path}/gone rw - fuse.aspen demo rw\n")
-    monkeypatch.setattr(mounts, "MOUNTINFO", table)
+    monkeypatch.setattr("aspenfs.host.mount_table.MOUNTINFO", table)
     with pytest.raises((FileNotFoundError, PermissionError)):
         mounts.abort(51, fusectl=tmp_path)

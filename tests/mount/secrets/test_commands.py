@@ -169,10 +169,33 @@ def test_guard_closes_the_directory_of_the_keys_to_its_owner_too(alone: Mount, a
 
 def test_no_key_of_the_secrets_is_accepted_in_the_mount(alone: Mount, aspen: Aspen, tmp_path: Path) -> None:
     (link := tmp_path / "link").symlink_to(alone.mountpoint / "files")
-    for command in ("opener add boot ", "replace-root ", f"replace-root {tmp_path}/shares --opener a="):
+    for command in (
+        "keygen ",
+        "opener add boot ",
+        "replace-root ",
+        f"replace-root {tmp_path}/shares --opener a=",
+    ):
         assert "inside a mount" in aspen(f"secrets {command}{link}/key", REFUSED)
     assert not (link / "key").exists()
     assert "inside the mount" in aspen(f"restart -o unseal={link}/key", REFUSED)
+    assert aspen(f"secrets keygen {link}/key --not-for-unsealing").startswith("age1")
+
+
+def test_shares_in_the_mount_unseal_only_after_they_are_moved_out(
+    alone: Mount, aspen: Aspen, shares: list[str], tmp_path: Path
+) -> None:
+    def unseal(file: Path) -> subprocess.CompletedProcess[str]:
+        with file.open() as stdin:
+            command = [BIN / "aspen", "--state-dir", alone.state, "secrets", "unseal"]
+            return subprocess.run(command, stdin=stdin, capture_output=True, text=True, check=False)
+
+    (inside := alone.mountpoint / "files/shares").write_text("".join(shares))
+    aspen("secrets seal")
+    refused = unseal(inside)
+    assert (refused.returncode, "move the file" in refused.stderr) == (REFUSED, True)
+    assert "0 of 2" in aspen("secrets status", REFUSED)
+    subprocess.check_call(["mv", inside, tmp_path])
+    assert "open on this host" in unseal(tmp_path / "shares").stdout
 
 
 @pytest.mark.parametrize("name", ["audited", "config/db", "data/db"])

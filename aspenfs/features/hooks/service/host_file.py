@@ -5,14 +5,13 @@ Every function blocks: call it in a thread.
 """
 
 import os
-import re
 import stat
-from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
+from aspenfs.host.mount_table import aspen_mounts
 from aspenfs.limits import MIB
 from aspenfs.text import decode_text
 
@@ -53,7 +52,7 @@ def check_local(path: str) -> None:
     """Raises NotPermitted if resolving `path` would lead through a mount of aspenfs. It never enters such a
     mount. May raise OSError.
     """
-    mounts = _mounts()
+    mounts = {mount.mountpoint for mount in aspen_mounts()}
     reached, left, links = "/", path.split("/"), 0
     while left:
         step = os.path.normpath(os.path.join(reached, left.pop(0)))
@@ -66,9 +65,3 @@ def check_local(path: str) -> None:
             raise errors.NotPermitted(f"{path}: too many levels of symbolic links")
         target = os.readlink(step)
         reached, left = "/" if target.startswith("/") else reached, target.split("/") + left
-
-
-def _mounts() -> set[str]:
-    lines = Path("/proc/self/mountinfo").read_bytes().split(b"\n")
-    places = (line.split(b" ")[4] for line in lines if b" - fuse.aspen " in line)
-    return {os.fsdecode(re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), one)) for one in places}

@@ -16,7 +16,7 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
-from aspenfs.features.secrets.cli.key_places import require_outside_mounts, warn_if_in_mount
+from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 
 _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.kv",
@@ -120,7 +120,6 @@ def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -
     Shares that are not typed are read from standard input, one a line. They are never taken from the
     command line, which every user of the host can see.
     """
-    warn_if_in_mount(sys.stdin, "replace these shares with `aspen secrets replace-root`")
     status = ask(settings, "read", "sys/seal-status")["data"]
     if reset:
         status = ask(settings, "update", "sys/unseal", {"reset": True})["data"]
@@ -152,6 +151,11 @@ def _next_share(given: int, needed: int) -> str | None:
     if sys.stdin.isatty():
         text: str = click.prompt(f"share {given + 1} of {needed}", hide_input=True, err=True)
         return text
+    require_outside_mounts(
+        sys.stdin,
+        "move the file to this host's own disk, which works while it is sealed, and give it from there; then "
+        "end these shares with `aspen secrets replace-root`",
+    )
     while line := sys.stdin.buffer.readline(_LINE_BYTES_MAX):  # the writer may keep the pipe open
         if len(line) == _LINE_BYTES_MAX:
             raise Failure(f"standard input: a line of {_LINE_BYTES_MAX} bytes is no share", name="TooLarge")

@@ -1,0 +1,71 @@
+"""Reads the kernel's table of mounts. It never accesses a mount, and does not load libfuse."""
+
+import os
+import re
+from pathlib import Path
+from typing import Final, NamedTuple
+
+MOUNTINFO: Final = Path("/proc/self/mountinfo")
+_OCTAL: Final = re.compile(rb"\\([0-3][0-7]{2})")
+
+
+class MountInfo(NamedTuple):
+    """One line of /proc/self/mountinfo (proc_pid_mountinfo(5)). Undecodable bytes in paths become
+    surrogates.
+    """
+
+    mount_id: int
+    parent_id: int
+    major: int
+    minor: int  # of the superblock; for a FUSE mount also its connection number
+    root: str  # the directory of the file system that is mounted, "/" but for bind mounts
+    mountpoint: str
+    options: tuple[str, ...]
+    fs_type: str
+    source: str
+    super_options: tuple[str, ...]
+
+
+def read_mounts() -> list[MountInfo]:
+    """Returns the mounts that this process sees. Raises OSError."""
+    return parse_mountinfo(MOUNTINFO.read_bytes())
+
+
+def aspen_mounts() -> list[MountInfo]:
+    """Returns the mounts of aspenfs, of any cluster and with bind mounts. Raises OSError."""
+    return [mount for mount in read_mounts() if mount.fs_type == "fuse.aspen"]
+
+
+def parse_mountinfo(text: bytes) -> list[MountInfo]:
+    """Parses a mountinfo file into mounts, in the kernel's order. Skips malformed lines."""
+    mounts = []
+    for line in text.split(b"\n"):  # the kernel does not escape a CR
+        fields = line.split(b" ")
+        try:
+            dash = fields.index(b"-", 6)  # after six fixed fields come any number of optional ones
+            major, minor = fields[2].split(b":")
+            fs_type, source, super_options = fields[dash + 1 : dash + 4]
+            mounts.append(
+                MountInfo(
+                    int(fields[0]),
+                    int(fields[1]),
+                    int(major),
+                    int(minor),
+                    _unescaped(fields[3]),
+                    _unescaped(fields[4]),
+                    tuple(_unescaped(fields[5]).split(",")),
+                    _unescaped(fs_type),
+                    _unescaped(source),
+                    tuple(_unescaped(super_options).split(",")),
+                )
+            )
+        except ValueError:
+            continue
+    return mounts
+
+
+def _unescaped(field: bytes) -> str:
+    """Decodes a mountinfo field, in which blank, tab, newline, backslash and # are escaped as three octal
+    digits.
+    """
+    return os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), field))
