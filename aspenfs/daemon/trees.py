@@ -97,7 +97,12 @@ class Trees:
             return found
         given = self._resources
         rights = RightsMethods(
-            core, cache(self._rights), given.node_names, admits_users=given.users is not None
+            core,
+            cache(self._rights),
+            given.node_names,
+            admits_users=given.users is not None,
+            mountpoint=lambda: given.status()["mountpoint"],
+            peers=given.peers,
         )
         return [*(audited(core, commands) for commands in found), rights.commands()]
 

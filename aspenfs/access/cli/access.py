@@ -9,6 +9,7 @@ import click
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, failures, print_json
 from aspenfs.console.table import print_table
+from aspenfs.host.mount_table import aspen_mounts
 
 _ACTIONS: Final = ("read", "write", "list", "delete", "destroy", "propose", "admin")
 
@@ -22,6 +23,7 @@ Try:
 
 \b
 PATH is a secret or another path of Vault's API, kv/KEY, forge/NAME, topics/NAME or exports/NAME.
+It may be an absolute path inside the mount.
 NAME is an entity, a local user, a client, a role such as approle:ci, or a token's accessor.
 
 {EXIT_CODES_HELP}"""
@@ -44,6 +46,15 @@ def _ask(settings: GlobalOptions, method: str, as_json: bool, **params: str) -> 
     return answer
 
 
+def _resolved(path: str) -> str:
+    """Follows the links of an absolute path that leads into a mount, and ends a directory with a slash."""
+    if path.startswith("/"):
+        real = os.path.realpath(path)
+        if any(real.startswith(f"{mount.mountpoint}/") for mount in aspen_mounts()):
+            return real + "/" * (path.endswith("/") or os.path.isdir(real))
+    return path
+
+
 def _table(head: str, rows: Iterable[Sequence[str]], empty: str) -> None:
     # People choose the names of their keys and tokens, which must not control the terminal.
     print_table(head.split(), [[escape_bytes(cell.encode()) for cell in row] for row in rows], empty=empty)
@@ -64,7 +75,7 @@ def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -
 @click.pass_obj
 def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
     """List who may read or change PATH, and by which rule."""
-    answer = _ask(settings, "who", as_json, path=path)
+    answer = _ask(settings, "who", as_json, path=_resolved(path))
     if not as_json:
         _print_rights(answer["rights"], "name", "nobody")
 
@@ -112,7 +123,7 @@ def check(settings: GlobalOptions, name: str, action: str, path: str, as_json: b
     ACTION is read or write; for secrets also list, delete or destroy, for keys delete, and for repositories
     propose or admin.
     """
-    answer = _ask(settings, "check", as_json, name=name, action=action, path=path)
+    answer = _ask(settings, "check", as_json, name=name, action=action, path=_resolved(path))
     if not as_json:
         click.echo(f"{name} may {'' if answer['allowed'] else 'not '}{action} {path}")
         rows = (

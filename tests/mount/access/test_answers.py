@@ -184,6 +184,49 @@ def test_the_commands_name_holders_credentials_and_rules(site):
         assert said in aspen(f"access {command}", REFUSED)
 
 
+def who(site, path):
+    return json.loads(Aspen(site.node.state)(f"access who {path} --json"))
+
+
+def test_who_shows_a_user_whom_only_other_members_admit(site):
+    site.admin.call("forge.create", name="elsewhere", readers=["5310"])
+    site.admin.write("sys/policy/not-here", policy=rule("forge/*", "deny"))
+    others = sorted({"n1", "n2", "n3"} - {here := f"n{site.node.number}"})
+    site.admin.write("auth/unix/users/guest", uid=5310, policies="not-here", hosts=here)
+    rights = who(site, "forge/elsewhere")["rights"]
+    assert {one["credential"] for one in rights if one["name"] == "5310"} == {
+        f"uid 5310 on {', '.join(others)}"
+    }
+
+
+def test_who_shows_accounts_without_rights_of_their_own_as_one(site):
+    site.admin.call("forge.create", name="common", readers=["*", "bin"])
+    site.admin.write("sys/policy/not-common", policy=rule("forge/common", "deny"))
+    site.admin.write("auth/unix/users/outcast", uid=5311, policies="not-common")
+    answer = who(site, "forge/common")
+    names = {one["name"] for one in answer["rights"]}
+    assert {"any other local user", "bin", "daemon", "nobody", "5311"} - names == {"daemon", "nobody", "5311"}
+    assert any("excludes" in note and "5311" in note for note in answer["notes"])
+
+
+def test_an_absolute_path_in_the_mount_stands_for_its_resource(site, tmp_path):
+    (link := tmp_path / "link").symlink_to(site.node.mountpoint)
+    for path, resource in {
+        "secrets/secret/app": "secrets/secret/app",
+        "secrets/secret": "secrets/secret/*",
+        "kv/%empty/100%25": "kv//100%",
+        "forge/app.git/HEAD": "forge/app",
+        "topics/t/publish": "topics/t",
+    }.items():
+        assert who(site, link / path)["path"] == resource
+    for path, said in {
+        "files/a": "modes decide",
+        "kv/open": "name one",
+        "secrets/secret/app.d/value": "as the API does",
+    }.items():
+        assert said in Aspen(site.node.state)(f"access who {link / path}", REFUSED)
+
+
 # --- `check` against really trying ---
 
 
@@ -297,6 +340,8 @@ def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
     assert entrances.git_by_path(eve)()
     assert "this node is sealed" in aspen("access check eve write forge/app")
     assert "sealed" in aspen("access who secret/app", REFUSED)
+    assert {one["name"] for one in who(site, "kv/open/key")["rights"] if "policy" in one["rule"]} <= {"root"}
+    assert "may be missing (it is sealed)" in Aspen(site.cluster[3].state)("access who secret/app")
     site.cluster[3].kill()
     said = aspen("audit search eve", REFUSED)
     assert "git.push" in said

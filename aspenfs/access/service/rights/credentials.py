@@ -1,7 +1,7 @@
 """Lists the credentials of a cluster, each resolved to its subject by the code that resolves real callers."""
 
 import pwd
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from typing import Final
 
@@ -38,7 +38,7 @@ async def all_credentials(core: AccessCore, hosts: Sequence[str], users: Iterabl
     """Returns the credentials; on a sealed node only its local users. `hosts` are the members' names, and
     `users` are the names, uids or @gids of the local users to include.
     """
-    found = await _of_users(core, hosts, users)
+    found = await user_credentials(core, {core.host(), *hosts}, users)
     found.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
     if not core.seal.is_open:
         return found
@@ -121,8 +121,8 @@ async def _of_logins(
     return found
 
 
-async def _of_users(core: AccessCore, hosts: Sequence[str], named: Iterable[str]) -> list[Credential]:
-    """Returns a credential for each local user, and one for each other set of policies on other hosts."""
+async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[str]) -> list[Credential]:
+    """Returns a credential for each local user and each set of policies that it has on `hosts`."""
     is_open, found = core.seal.is_open, list[Credential]()
     for user, name in (await trio.to_thread.run_sync(_local_users, set(named))).items():
         await trio.lowlevel.checkpoint()
@@ -137,7 +137,7 @@ async def _of_users(core: AccessCore, hosts: Sequence[str], named: Iterable[str]
             host: await core.user_subject(user.uid, user.gid, host)
             if is_open
             else core.local.subject(user.uid, user.gid)
-            for host in sorted({core.host(), *hosts})
+            for host in sorted(hosts)
         }
         alike: dict[tuple[str, ...], list[str]] = {}
         for host, subject in subjects.items():

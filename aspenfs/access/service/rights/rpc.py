@@ -1,6 +1,9 @@
 """The control methods `access.who`, `access.show` and `access.check`.
 
 They decide nothing themselves: they put each credential (`credentials.py`) before each feature (`ports.py`).
+Only a member knows its own users and groups, so `access.who` sends this request to the others:
+
+    access.users   the path   ->   [the allowed rows of its local users, notes]
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,18 +17,28 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.request import JSON
-from aspenfs.access.core.router import AccessCore, clean
+from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.search import require_auditor
-from aspenfs.access.service.rights.credentials import all_credentials, known_users
+from aspenfs.access.service.rights.credentials import (
+    OTHER_USERS,
+    all_credentials,
+    known_users,
+    user_credentials,
+)
+from aspenfs.access.service.rights.paths import resource_at
 from aspenfs.access.service.rights.ports import Credential, ResourceRights
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.host.accounts import find_account
 from aspenfs.limits import STORE_KEY_BYTES_MAX
+from aspenfs.seams import PeerRequests
 from aspenfs.state_machine.levels import FORMER_NAMES
 
 POLICY_PATH: Final = "sys/access"
-_TOPS: Final = ("secrets", "kv", "forge", "topics", "exports")
+_USERS: Final = "access.users"
+_ANSWER_S: Final = 20.0  # a member may have to ask a directory service
+
+_UserRights = tuple[list[dict[str, Any]], list[str]]  # rows and notes
 
 
 class RightsMethods:
@@ -38,8 +51,13 @@ class RightsMethods:
         hosts: Callable[[], Mapping[int, str]],
         *,
         admits_users: bool,
+        mountpoint: Callable[[], str],
+        peers: PeerRequests | None,
     ) -> None:
         self._core, self._features, self._hosts, self._admits_users = core, features, hosts, admits_users
+        self._mountpoint, self._peers = mountpoint, peers
+        if peers is not None:
+            peers.handle(_USERS, self._answer_member)
 
     def commands(self) -> dict[str, Command]:
         methods = {"access.who": self._who, "access.show": self._show, "access.check": self._check}
@@ -61,11 +79,11 @@ class RightsMethods:
             notes.append("members with release 0.3.0 or older apply deny and disabled to fewer requests")
         return notes
 
-    def _scope(self, path: str) -> list[str]:
+    def _scope(self, path: str, *, is_local: bool = True) -> list[str]:
         """Returns the notes on what an answer about `path` leaves out."""
         if path.startswith("secrets/") and path.endswith("/*"):
             return ["this is for a new secret in that folder: single secrets can have other rules"]
-        if path.startswith(("kv/", "forge/", "topics/")) and len(self._hosts()) > 1:
+        if is_local and path.startswith(("kv/", "forge/", "topics/")) and len(self._hosts()) > 1:
             return [f"local users are shown for {self._core.host()} only: ask the other members for theirs"]
         return []
 
@@ -120,15 +138,75 @@ class RightsMethods:
                 )
         return rows
 
+    def _path(self, call: Call) -> str:
+        return resource_at(_text(call, "path"), self._mountpoint())
+
+    @property
+    def _is_sealed(self) -> bool:
+        return self._core.seal.config is not None and not self._core.seal.is_open
+
     async def _who(self, call: Call) -> JSON:
-        notes, path, rights = await self._admit(call), _path(call), list[JSON]()
-        users = (await known_users(self._core)).union(*(one.users(path) for one in self._features()))
-        for credential in await self._credentials(users):
-            rights += (row for row in await self._rows([credential], path) if row["allowed"])
-        return {"path": path, "rights": rights, "notes": notes + self._scope(path)}
+        notes, path, core = await self._admit(call), self._path(call), self._core
+        by_host = {core.host(): await self._user_rights(path, core.host())}
+        failed: dict[str, str] = {}
+
+        async def ask(node: int, host: str) -> None:
+            assert self._peers is not None
+            try:
+                by_host[host] = await self._peers.request(node, _USERS, path, timeout_s=_ANSWER_S)
+            except errors.AspenError as error:
+                failed[host] = str(error) or type(error).__name__
+
+        # A sealed node has not checked the caller's policies, so it must not show those that others can read.
+        if core.members is not None and not self._is_sealed:
+            async with trio.open_nursery() as nursery:
+                for member in core.members.names().items():
+                    nursery.start_soon(ask, *member)
+        for host, cause in failed.items():
+            named = f"; {path} names {', '.join(sorted(some))}" if (some := self._named(path)) else ""
+            note = f"local users of {host} may be missing ({cause}){named}"
+            by_host[host] = (await self._user_rights(path, host))[0], [note]
+        rights, more = _merged(by_host)
+        for credential in await self._credentials(()):
+            rights += await self._allowed(credential, path)
+        return {
+            "path": path,
+            "rights": rights,
+            "notes": notes + more + self._scope(path, is_local=self._is_sealed),
+        }
+
+    async def _allowed(self, credential: Credential, path: str) -> list[dict[str, Any]]:
+        return [row for row in await self._rows([credential], path) if row["allowed"]]
+
+    def _named(self, path: str) -> set[str]:
+        return {name for feature in self._features() for name in feature.users(path)}
+
+    async def _answer_member(self, sender: Any, path: Any) -> _UserRights:
+        await self._core.store.barrier()
+        if self._is_sealed and not path.startswith(("forge/", "topics/")):
+            raise errors.Sealed("it is sealed")
+        return await self._user_rights(path, self._core.host())
+
+    async def _user_rights(self, path: str, host: str) -> _UserRights:
+        """Returns the rights of the users of a host; for another host, only those that policies give.
+
+        OTHER_USERS stands for each account that nothing names, and that has the same rights.
+        """
+        named, rights, excepted = self._named(path), list[dict[str, Any]](), []
+        users = await user_credentials(self._core, {host}, await known_users(self._core) | named)
+        common = _reasons(await self._allowed(next(one for one in users if one.holder == OTHER_USERS), path))
+        for user in users:
+            known, reasons = user.subject.identity, _reasons(rows := await self._allowed(user, path))
+            if reasons != common or known.person.id or {user.holder, str(known.uid)} & {OTHER_USERS, *named}:
+                rights += rows
+            if common and not rows:
+                excepted.append(user.holder)
+        return rights, [
+            f"{OTHER_USERS} on {host or 'this host'} excludes {', '.join(excepted)}"
+        ] if excepted else []
 
     async def _check(self, call: Call) -> JSON:
-        notes, path, action = await self._admit(call), _path(call), _text(call, "action")
+        notes, path, action = await self._admit(call), self._path(call), _text(call, "action")
         rows = await self._rows(await self._held(_text(call, "name")), path)
         asked = [row for row in rows if row["action"] == action]
         if rows and not asked:
@@ -163,6 +241,22 @@ class RightsMethods:
         }
 
 
+def _reasons(rows: Iterable[JSON]) -> set[tuple[str, str, str]]:
+    return {(row["action"], row["way"], row["rule"]) for row in rows}
+
+
+def _merged(by_host: Mapping[str, _UserRights]) -> _UserRights:
+    """Lists each row once. Its credential names the hosts, unless it holds on all."""
+    places: dict[tuple[tuple[str, Any], ...], set[str]] = {}
+    for host, (rows, _) in by_host.items():
+        for row in rows:
+            places.setdefault(tuple(row.items()), set()).add(host)
+    rights = list(map(dict, places))
+    for row, hosts in zip(rights, places.values(), strict=True):
+        row["credential"] += f" on {', '.join(sorted(hosts))}" if len(hosts) < len(by_host) else ""
+    return rights, [note for host in sorted(by_host) for note in by_host[host][1]]
+
+
 def _described(credential: Credential) -> JSON:
     known, acl = credential.subject.identity, credential.subject.acl
     return {
@@ -181,23 +275,3 @@ def _text(call: Call, name: str) -> str:
     if not 0 < len(text := fields.text(call.params, name)) <= STORE_KEY_BYTES_MAX // 3 or "\0" in text:
         raise errors.InvalidArgument(f"{name}: it is empty or too long, or has a NUL")
     return text
-
-
-def _path(call: Call) -> str:
-    """Returns the asked path as the mount has it. A path of Vault's API may lack "secrets/"."""
-    path = _text(call, "path")
-    for prefix in ("kv/", "keys/", "secrets/keys/"):
-        if path.startswith(prefix) and path != prefix:
-            return f"kv/{path.removeprefix(prefix)}"  # all its slashes belong to the key
-    if path.endswith("/") and path.lstrip("/").partition("/")[0] not in _TOPS[1:]:
-        path += "*"  # a folder of secrets, as `aspen secrets allow` takes it
-    top, _, below = (path := clean(path)).partition("/")
-    if top == "files":
-        raise errors.InvalidArgument(
-            "modes decide in files/: see `namei -l`, `getfacl` and `aspen export list`"
-        )
-    if not below:
-        raise errors.InvalidArgument(
-            "name one resource: secret/app/db, kv/KEY, forge/NAME, topics/NAME or exports/NAME"
-        )
-    return path if top in _TOPS else f"secrets/{path}"
