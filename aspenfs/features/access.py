@@ -58,7 +58,13 @@ def _make(resources: Resources) -> AccessCore:
     name, _, cluster_id = resources.cluster.rpartition("/")
     probe = MajorityProbe(resources.store, lambda: resources.view().leader)
     node = NodeDescription(
-        resources.release, name, cluster_id, probe, lambda: resources.node_names().values(), has_group
+        resources.release,
+        name,
+        cluster_id,
+        probe,
+        lambda: resources.node_names().values(),
+        has_group,
+        trio.sleep,
     )
     core = AccessCore(
         resources.store,

@@ -18,3 +18,7 @@ class Executor(Protocol):
 async def run_inline(function: Callable[[], T], /) -> T:
     """Runs `function` in the calling task: the `Executor` for tests and wherever blocking is harmless."""
     return function()
+
+
+async def no_sleep(seconds: float) -> None:
+    """Returns at once, for a core without an event loop."""

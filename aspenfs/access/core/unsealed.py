@@ -122,7 +122,7 @@ class UnsealedCore:
         self.mounts = MountTable(
             system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, *built_in, IDENTITY]
         )
-        self.logins = Logins(self.mounts, self.tokens, clock, self.people, store)
+        self.logins = Logins(self.mounts, self.tokens, clock, self.people, store, node.sleep)
         self._fixed: Mapping[str, SecretsEngine] = {
             SYSTEM.storage: system_engine,
             TOKENS.storage: self.tokens,

@@ -8,6 +8,7 @@ from typing import cast
 
 from aspenfs import errors
 from aspenfs.access.core.audit.records import AuditScope
+from aspenfs.access.core.executor import no_sleep
 from aspenfs.access.core.identity.login_owners import LoginOwners
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins import addresses
@@ -27,8 +28,15 @@ class Logins:
     """Serves the routes of auth methods that need no token, and checks renewals of their tokens."""
 
     def __init__(
-        self, mounts: MountTable, tokens: Tokens, clock: Clock, people: People, store: Store
+        self,
+        mounts: MountTable,
+        tokens: Tokens,
+        clock: Clock,
+        people: People,
+        store: Store,
+        sleep: Callable[[float], Awaitable[None]] = no_sleep,
     ) -> None:
+        self._sleep = sleep
         self._people, self.owners = people, LoginOwners(store, people, mounts)
         self._mounts, self._tokens, self._failures = mounts, tokens, FailedLogins(clock)
 
@@ -45,7 +53,9 @@ class Logins:
 
         Raises Overloaded if the caller has failed too often, and InvalidArgument for a `LoginRefusal`.
         """
-        with self._failures.attempt(mount.storage, caller, path, data):
+        with self._failures.attempt(mount.storage, caller, path, data) as wait_s:
+            if wait_s:
+                await self._sleep(wait_s)
             try:
                 return await answer()
             except LoginRefusal as refusal:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.executor import no_sleep
 from aspenfs.access.core.request import JSON, SecretsResponse
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.seams import Clock
@@ -26,7 +27,7 @@ class NodeDescription(NamedTuple):
     """The facts about this node for the status paths and the built-in engines.
 
     `has_majority` returns, within a few seconds, whether a read would succeed now. `hosts` returns the
-    members' names, and `has_group` whether this host has a group of a name.
+    members' names, and `has_group` whether this host has a group of a name. `sleep` waits for some seconds.
     """
 
     release: str = ""
@@ -35,6 +36,7 @@ class NodeDescription(NamedTuple):
     has_majority: Callable[[], Awaitable[bool]] = _always
     hosts: Callable[[], Iterable[str]] = tuple
     has_group: Callable[[str], bool] = lambda _: False
+    sleep: Callable[[float], Awaitable[None]] = no_sleep
 
 
 ALONE: Final = NodeDescription()
