@@ -204,6 +204,7 @@ def test_who_shows_accounts_without_rights_of_their_own_as_one(site):
     site.admin.write("sys/policy/not-common", policy=rule("forge/common", "deny"))
     site.admin.write("auth/unix/users/outcast", uid=5311, policies="not-common")
     answer = who(site, "forge/common")
+    site.admin.call("forge.delete", name="common")
     names = {one["name"] for one in answer["rights"]}
     assert {"any other local user", "bin", "daemon", "nobody", "5311"} - names == {"daemon", "nobody", "5311"}
     assert any("excludes" in note and "5311" in note for note in answer["notes"])

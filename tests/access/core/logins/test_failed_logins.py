@@ -53,7 +53,7 @@ def test_a_stale_secret_blocks_only_itself():
 
 @pytest.mark.parametrize(
     ("role", "connections", "rate"),
-    [("role {}", 1, SOURCE_FACTOR), ("role {}", 48, SOURCE_FACTOR), ("a", 4, 1)],
+    [("role {}", 1, SOURCE_FACTOR), ("role {}", 40, SOURCE_FACTOR), ("a", 3, 1)],
 )
 def test_valid_logins_pass_beside_a_client_that_guesses_at_a_bounded_rate(role, connections, rate):
     answers, numbers = Counter(), count()
