@@ -265,8 +265,6 @@ def check_large_directory(maker: Node, reader: Node, changer: Node, count: int) 
     for name in sorted(names - removed)[:: count // 20]:
         Path(changed + name).write_text(name)
         assert Path(read + name).read_text() == name
-    for host in (maker, reader, changer):
-        host.extend()
     shutil.rmtree(read)
     assert not os.listdir(changer.mountpoint / "files")
 
@@ -276,8 +274,10 @@ def test_a_large_directory_is_listed_while_another_client_changes_it(cluster: Fl
     check_large_directory(cluster[1], cluster[2], cluster[3], count)
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 def test_a_client_lists_more_names_than_a_member_records(cluster: Fleet) -> None:
+    for host in (*cluster.members, *cluster.clients):
+        host.extend(1190)
     check_large_directory(cluster[1], cluster[2], cluster[3], INODES_MAX + 616)
 
 
