@@ -170,7 +170,6 @@ def test_guard_closes_the_directory_of_the_keys_to_its_owner_too(alone: Mount, a
 def test_no_key_of_the_secrets_is_accepted_in_the_mount(alone: Mount, aspen: Aspen, tmp_path: Path) -> None:
     (link := tmp_path / "link").symlink_to(alone.mountpoint / "files")
     for command in (
-        "keygen ",
         "opener add boot ",
         "replace-root ",
         f"replace-root {tmp_path}/shares --opener a=",
@@ -178,7 +177,8 @@ def test_no_key_of_the_secrets_is_accepted_in_the_mount(alone: Mount, aspen: Asp
         assert "inside a mount" in aspen(f"secrets {command}{link}/key", REFUSED)
     assert not (link / "key").exists()
     assert "inside the mount" in aspen(f"restart -o unseal={link}/key", REFUSED)
-    assert aspen(f"secrets keygen {link}/key --not-for-unsealing").startswith("age1")
+    assert "age1" in aspen(f"secrets keygen {link}/key")  # it may be for SOPS
+    assert "inside a mount" in aspen(f"secrets opener add boot {link}/key", REFUSED)
 
 
 def test_shares_in_the_mount_unseal_only_after_they_are_moved_out(

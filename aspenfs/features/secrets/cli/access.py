@@ -20,7 +20,7 @@ from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.completion import SecretPath
-from aspenfs.features.secrets.cli.key_places import require_outside_mounts
+from aspenfs.features.secrets.cli.key_places import require_outside_mounts, warn_if_in_mount
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.host import user_files
 from aspenfs.host.system import SystemEntropy
@@ -235,19 +235,11 @@ def read_recipient(file: Path) -> str:
 
 @click.command("keygen")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option(
-    "--not-for-unsealing", is_flag=True, help="Allow FILE inside a mount: it will never open the secrets."
-)
-def keygen(file: Path, not_for_unsealing: bool = False) -> None:
+def keygen(file: Path) -> None:
     """Print the recipient of the age identity in FILE, which is made if there is none."""
-    if not not_for_unsealing:
-        require_outside_mounts(
-            file,
-            "keep the key of an opener, or of a file with an unseal_key, on a host's own disk; for any other "
-            "key give --not-for-unsealing",
-        )
     with failures():
         click.echo(_recipient(file))
+    warn_if_in_mount(file, "never use it for an opener, or for a file with an unseal_key")
 
 
 @opener.command("ls")

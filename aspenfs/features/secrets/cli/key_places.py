@@ -5,9 +5,12 @@ import sys
 from pathlib import Path
 from typing import IO, Final
 
+import click
+
 from aspenfs.console.output import Failure
 from aspenfs.host.mount_table import aspen_mounts
 
+_DANGER: Final = "is inside a mount of aspenfs, so every member and every backup has a copy"
 _ADVICE: Final = "keep what opens the secrets on a host's own disk, and copy it to other hosts by ssh"
 
 
@@ -15,9 +18,13 @@ def require_outside_mounts(file: Path | IO[str], advice: str = _ADVICE) -> None:
     """Raises Failure if a key file, or the standard input or output for shares, is or would be in a mount."""
     if _is_in_mount(file):
         name = file if isinstance(file, Path) else f"standard {'input' if file is sys.stdin else 'output'}"
-        raise Failure(
-            f"{name} is inside a mount of aspenfs, so every member and every backup has a copy", advice=advice
-        )
+        raise Failure(f"{name} {_DANGER}", advice=advice)
+
+
+def warn_if_in_mount(file: Path, advice: str) -> None:
+    """Warns about a key in a mount that may have another purpose, such as SOPS."""
+    if _is_in_mount(file):
+        click.echo(f"aspen: {file} {_DANGER}: {advice}", err=True)
 
 
 def _is_in_mount(file: Path | IO[str]) -> bool:
