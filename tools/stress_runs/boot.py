@@ -9,7 +9,6 @@ Debian with the packages systemd-container and debootstrap. docs/dev/stress.md i
 """
 
 import argparse
-import os
 import re
 import shutil
 import subprocess
@@ -17,11 +16,10 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from pathlib import Path
 
 from aspenfs.limits import UNSEAL_MAJORITY_S
 from tests.support.waiting import wait_for
-from tools.stress_runs.container import BOOT_S, Container, build_root
+from tools.stress_runs.container import BOOT_S, Container, add_root_arguments, prepare_root
 
 UNIT = "aspenfs@mnt-aspen.service"
 CONFIGURATION = "/etc/aspenfs/mnt-aspen.conf"
@@ -376,19 +374,11 @@ STEPS: dict[str, Callable[[Container], None]] = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "steps:\n" + "\n".join(f"  {name:10} {step.__doc__}" for name, step in STEPS.items())
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     way = parser.add_mutually_exclusive_group()
     way.add_argument("--steps", type=names, default=list(STEPS), metavar="NAME,...", help="only these")
     way.add_argument("--shell", action="store_true", help="a shell there; `reboot` works, `exit` ends it all")
     way.add_argument("--wait", action="store_true", help="keep the host running until SIGINT or SIGTERM")
-    parser.add_argument(
-        "--root",
-        type=Path,
-        default=cache / "aspenfs/boot-root",
-        metavar="DIR",
-        help="the root to copy; made if missing (default: %(default)s)",
-    )
-    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
+    add_root_arguments(parser, "boot-root")
 
 
 def names(text: str) -> list[str]:
@@ -398,10 +388,7 @@ def names(text: str) -> list[str]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
-    if os.geteuid() or not all(map(shutil.which, programs)):
-        arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
-    build_root(arguments.root, arguments.mirror)
+    prepare_root(arguments)
     if arguments.shell or arguments.wait:
         with closing(Container()) as box, suppress(KeyboardInterrupt):
             box.install(arguments.root)

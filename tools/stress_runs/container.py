@@ -4,6 +4,7 @@ The checkout and its environment are visible there, read-only and at the same pa
 of a root file system that debootstrap(8) has made, and is removed at the end.
 """
 
+import argparse
 import os
 import platform
 import shlex
@@ -44,7 +45,27 @@ enter "$@"
 """
 
 
-def build_root(path: Path, mirror: str, packages: str = PACKAGES) -> None:
+def add_root_arguments(parser: argparse.ArgumentParser, name: str) -> None:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    parser.add_argument(
+        "--root",
+        type=Path,
+        default=cache / "aspenfs" / name,
+        metavar="DIR",
+        help="the root to copy; made if missing (default: %(default)s)",
+    )
+    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
+
+
+def prepare_root(arguments: argparse.Namespace, packages: str = PACKAGES) -> None:
+    """Makes the root of `add_root_arguments` if it is missing. Exits if no container can run here."""
+    programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
+    if os.geteuid() or not all(map(shutil.which, programs)):
+        arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
+    build_root(arguments.root, arguments.mirror, packages)
+
+
+def build_root(path: Path, mirror: str, packages: str) -> None:
     """Of this machine's release of Debian, so that its Python environment works there."""
     if not path.exists():
         print(f"making {path} with debootstrap; later runs use it again", flush=True)

@@ -5,7 +5,6 @@ Debian with the packages systemd-container and debootstrap. docs/dev/stress.md i
 """
 
 import argparse
-import os
 import shutil
 import subprocess
 import tempfile
@@ -15,7 +14,7 @@ from pathlib import Path
 
 from tests.support.mount.mounting import BIN, ROOT
 from tests.support.waiting import wait_for
-from tools.stress_runs.container import Container, build_root
+from tools.stress_runs.container import Container, add_root_arguments, prepare_root
 
 PACKAGES = "systemd,systemd-sysv,dbus,procps,curl,man-db"  # nothing that the package must depend on
 UNIT = "aspenfs@mnt-aspen.service"
@@ -174,16 +173,8 @@ def over_checkout(host: Host) -> None:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     parser.add_argument("--packages", nargs=2, type=Path, metavar=("OLD", "NEW"), help="in place of building")
-    parser.add_argument(
-        "--root",
-        type=Path,
-        default=cache / "aspenfs/package-root",
-        metavar="DIR",
-        help="the root to copy; made if missing (default: %(default)s)",
-    )
-    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
+    add_root_arguments(parser, "package-root")
 
 
 def build(revision: int, directory: str) -> Path:
@@ -201,10 +192,7 @@ def download_dependencies(root: Path, package: Path) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
-    if os.geteuid() or not all(map(shutil.which, programs)):
-        arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
-    build_root(arguments.root, arguments.mirror, PACKAGES)
+    prepare_root(arguments, PACKAGES)
     with tempfile.TemporaryDirectory(prefix="aspen-package-") as scratch, closing(Container()) as box:
         old, new = arguments.packages or (build(1, scratch), build(2, scratch))
         download_dependencies(arguments.root.resolve(), old)
