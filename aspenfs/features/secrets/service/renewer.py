@@ -5,6 +5,7 @@ its lifetime, and the others stand in a little later, one after the other. There
 sleeps until a certificate is due, the node is unsealed, or a row changes on which renewals depend.
 """
 
+import hashlib
 import logging
 import math
 from collections.abc import Callable, Collection, Sequence
@@ -37,9 +38,12 @@ RECHECK_S: Final = 50  # after which a pass checks a refusal again, since a host
 STAND_IN_S_MAX: Final = 60  # until the last node stands in; a tenth of the lifetime if that is less
 ISSUER_NOTICE_S_MAX: Final = 30 * 86_400  # a third of the issuer's lifetime if that is less
 _RIGHTS: Final = tuple(ENTRIES + bytes.fromhex(mount.storage) for mount in (SYSTEM, USERS, IDENTITY))
+_LOG_AGAIN_S: Final = 86_400  # since the log is rotated
+_DENIED: Final = "its owner may not issue it"
+_REFUSED: Final = "it is revoked, or its role or issuer cannot renew it"
 _OVERDUE: Final = "no node has renewed it in time"
 _ADVICE: Final = (
-    "fix the cause, or have the owner remove the certificate and request it again; "
+    "daemon.log has the path and the cause of each: fix that, or have the owner request it anew; "
     "`aspen secrets delete PATH` revokes and removes one that is no longer needed"
 )
 
@@ -47,6 +51,8 @@ _ADVICE: Final = (
 class Outlook(NamedTuple):
     """What this node expects for one certificate. Times are seconds since the epoch."""
 
+    id: str  # the start of the SHA-256 of cert.pem; a serial number would let anybody fetch it
+    uid: int
     revision: int
     checked_s: float
     expires_s: int
@@ -62,6 +68,7 @@ class CertificateRenewer:
         self._core, self._nodes = core, nodes
         self._outlooks: dict[str, Outlook] = {}  # by mount and row: pki/files/UID/ROLE/NAME
         self._outdated: set[str] = set()
+        self._logged: set[tuple[str, str, str, float]] = set()
         self._has_new_rules = False
         self._changed = trio.Event()
         core.store.observe(self._observe, (ENTRIES[:2],))
@@ -121,10 +128,10 @@ class CertificateRenewer:
             return
         await trio.lowlevel.checkpoint()
         renewal = await Renewal.of(self._core, mount_path, mount, name)
-        self._outlooks[path] = await self._outlook(renewal, last)
+        self._outlooks[path] = await self._outlook(renewal, name.uid, last)
         self._outdated.discard(path)
 
-    async def _outlook(self, renewal: Renewal, last: Outlook | None) -> Outlook:
+    async def _outlook(self, renewal: Renewal, uid: int, last: Outlook | None) -> Outlook:
         owned, store = renewal.owned, self._core.store
         lifetime_s = owned.expiration - owned.time_ns / 1e9
         attempt_s, overdue_s = owned.expiration - lifetime_s / 2, owned.expiration - lifetime_s / 3
@@ -141,13 +148,16 @@ class CertificateRenewer:
         except (errors.AccessDenied, errors.InvalidArgument) as error:
             refusal = str(error)
             if is_first or isinstance(error, errors.InvalidArgument):  # the right may be for other hosts only
-                warnings = [(0, refusal)]
+                warnings = [(0, _DENIED if isinstance(error, errors.AccessDenied) else _REFUSED)]
             # The first node attempts it once nevertheless, which puts the refusal into the audit trail.
             if not is_first or (last and last.revision == renewal.revision and last.attempt_s == math.inf):
                 attempt_s = math.inf
         if renewal.is_newly_revoked:
             attempt_s = 0
-        return Outlook(renewal.revision, self._now_s(), owned.expiration, attempt_s, warnings, refusal)
+        digest = hashlib.sha256(f"{owned.certificate.strip()}\n".encode()).hexdigest()
+        return Outlook(
+            digest[:12], uid, renewal.revision, self._now_s(), owned.expiration, attempt_s, warnings, refusal
+        )
 
     async def _attempt(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
         outlook = self._outlooks.get(path)
@@ -169,33 +179,34 @@ class CertificateRenewer:
 
     # --- `Monitor` ---
 
-    def _unrenewed(self) -> list[tuple[int, str, str]]:
-        """Returns expiry, path and cause of each certificate that will expire unrenewed, in order."""
+    def _unrenewed(self) -> list[tuple[Outlook, str]]:
+        """Returns the certificates that will expire unrenewed, the earliest first, each with its cause.
+
+        Every user can read status and metrics, so only the log gets paths, and refusals that quote names.
+        """
         now_s, outlooks = self._now_s(), self._outlooks if self._core.seal.is_open else {}
-        return sorted(
-            (one.expires_s, path, causes[0])
-            for path, one in outlooks.items()
-            if (causes := [cause for from_s, cause in one.warnings if from_s <= now_s])
-        )
+        found, logged, self._logged = [], self._logged, set()
+        for path, one in outlooks.items():
+            if causes := [cause for from_s, cause in one.warnings if from_s <= now_s]:
+                found.append((one, causes[0]))
+                facts = one.id, path, one.refusal or causes[0]
+                self._logged.add(line := (*facts, now_s // _LOG_AGAIN_S))
+                if line not in logged:
+                    log.warning("the certificate %s expires unrenewed: %r: %r", *facts)
+        return sorted(found, key=lambda each: each[0].expires_s)
 
     def warnings(self) -> list[ClusterProblem]:
         found = [
-            _printable(f"{path} (valid until {rfc3339(end_s)}; {cause})")
-            for end_s, path, cause in self._unrenewed()
+            f"{one.id} of uid {one.uid} (valid until {rfc3339(one.expires_s)}; {cause})"
+            for one, cause in self._unrenewed()
         ]
         return (
             [ClusterProblem(f"certificates expire unrenewed: {first_few(found)}", _ADVICE)] if found else []
         )
 
     def series(self) -> dict[str, float]:
-        unrenewed = self._unrenewed()
-        found: dict[str, float] = {"certificates_unrenewed": len(unrenewed)}
-        for end_s, path, _ in unrenewed:
-            label = _printable(path).replace("\\", "\\\\").replace('"', '\\"')
-            found[f'certificate_unrenewed_expiry_timestamp_seconds{{path="{label}"}}'] = end_s
-        return found
-
-
-def _printable(text: str) -> str:
-    """Escapes control characters, since users choose the names of their certificates."""
-    return "".join(one if one.isprintable() and one != "\\" else ascii(one)[1:-1] for one in text)
+        found: dict[str, float] = {
+            f'certificate_unrenewed_expiry_timestamp_seconds{{id="{one.id}",uid="{one.uid}"}}': one.expires_s
+            for one, _ in self._unrenewed()
+        }
+        return {"certificates_unrenewed": len(found), **found}

@@ -1,5 +1,6 @@
 """Certificates in the mount renew themselves: two nodes on one store, under a clock that the test sets."""
 
+import hashlib
 import json
 import math
 
@@ -152,15 +153,19 @@ def test_another_node_stands_in_only_where_the_owner_may_issue():
         ("revoked", ("update", "pki/issuer/default/revoke")),
     ],
 )
-def test_a_refusal_is_a_warning_at_once_and_one_audit_record(cause, change):
+def test_a_refusal_is_a_warning_at_once_and_one_audit_record(cause, change, caplog):
     @on_two_nodes
     async def _(a, b):
+        digest = hashlib.sha256(await a.user.read(f"{PLACE}/cert.pem")).hexdigest()[:12]
         await a(*change)
         await after(0, a)
-        assert cause in a.warning()
+        assert f"{digest} of uid 1000" in a.warning()
+        assert not any(name in a.warning() for name in ("web", "a.example"))
+        [line] = [line for line in caplog.messages if digest in line]
+        assert cause in line.partition(f"pki/{ROW}")[2]
         assert a.renewer.series() == {
             "certificates_unrenewed": 1,
-            f'certificate_unrenewed_expiry_timestamp_seconds{{path="pki/{ROW}"}}': 1_700_000_120,
+            f'certificate_unrenewed_expiry_timestamp_seconds{{id="{digest}",uid="1000"}}': 1_700_000_120,
         }
         a.records.clear()
         assert not any([await after(60, a, b) for _ in range(3)])
@@ -272,8 +277,6 @@ def test_a_signed_request_is_renewed_and_its_name_cannot_forge_a_metric():
             "CN=b.example",
             1_700_000_180,
         )
-        a.clock.advance_ms(100_000)
-        assert r'{path="pki/files/1000/web/signed/\"\\n"}' in "".join(a.renewer.series())
 
 
 def test_the_task_sleeps_while_sealed_and_wakes_at_the_unseal():
