@@ -170,6 +170,7 @@ class KVSetup:
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         self.events += events
         if origin is not self.tree.origin:
+            self.tree.before_changes(events)
             for event in events:
                 self.stale += self.tree.invalidations(event)
 

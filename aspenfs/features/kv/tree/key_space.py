@@ -35,6 +35,7 @@ from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     NO_ATTRIBUTES,
+    Attributes,
     Compare,
     Event,
     Operation,
@@ -140,6 +141,16 @@ class KeySpace:
 
     def directory_inode(self, prefix: bytes) -> DirectoryInode:
         return self.inodes.directories.get(prefix) or self.inodes.directory(prefix, name_bytes_min(prefix))
+
+    def new_directory(self, prefix: bytes, attributes: Attributes) -> None:
+        """Keeps a new directory that not everybody may list from the inodes of a vanished one of its name.
+
+        The kernel checks no permission again for a descriptor or an inotify watch of those.
+        """
+        former = self.inodes.directories.get(prefix)
+        if former and former.absent and ~directory_ownership(attributes, self.uid, self.gid).mode & 0o055:
+            for below in [each for each in self.inodes.directories if each.startswith(prefix)]:
+                self.inodes.remove_directory(below)
 
     def file(self, ino: int) -> FileInode:
         """Returns the file inode `ino`. Raises Stale if the number is unknown or forgotten, or

@@ -136,6 +136,7 @@ async def make_directory(
         if key is not None:
             compares.append(absent(KEYS + key))
         attributes = space.owner(directory, mode, caller, directory=True)
+        space.new_directory(prefix, attributes)
         change = TxnPart(compares, [put(MARKERS + prefix, b"", 0, attributes)])
         now = space.clock.time_ns()
         if await space.commit(together(change, space.arriving(directory, now))) is not None:

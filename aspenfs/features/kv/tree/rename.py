@@ -281,6 +281,8 @@ def _follow(space: KeySpace, sources: Sequence[RenameSource], replaced: Resolved
         for key, old in source.items:
             if (inode := inodes.files.get(key)) is not None and inode.matches(old):
                 files.append((inode, moved(key, source)))
+            elif key.startswith(MARKERS):
+                space.new_directory(moved(key, source)[len(MARKERS) :], old.attributes)
         if source.directory:
             directories += [
                 (inodes.directories[prefix], source.new + prefix[len(source.old) :])

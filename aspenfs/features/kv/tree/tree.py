@@ -376,6 +376,9 @@ class KVTree(Tree):
     def before_changes(self, events: Sequence[Event]) -> None:
         if self.space.inodes.writers:
             follow_renames(self.space, events)
+        for key, record, previous in events:
+            if previous is None and record is not None and key.startswith(MARKERS):
+                self.space.new_directory(key[len(MARKERS) :], record.attributes)
 
     def on_change(self, event: Event, own: bool) -> None:
         if own:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.types import Record, delete, put
 from aspenfs.vfs.tree import Invalidation, SetAttr
@@ -248,5 +249,26 @@ def test_keys_of_other_keyspaces_touch_nothing() -> None:
     async def test(kv: KVSetup) -> None:
         await kv.store.txn([], [put(b"f/x", b""), put(b"c/x", b"")])
         assert kv.stale == []
+
+    run(test)
+
+
+@pytest.mark.parametrize("maker", ["other", "mkdir", "rename"])
+def test_a_private_directory_gets_no_inode_of_a_removed_one(maker: str) -> None:
+    """A user may still have the removed one open, or watch it."""
+
+    async def test(kv: KVSetup) -> None:
+        await kv.mounted.mkdir(b"private", 0o700)
+        await kv.store.txn([], [put(b"k/d/sub/f", b"")])
+        former = await known(kv, b"d", b"d/sub")
+        await kv.store.txn([], [delete(b"k/d/sub/f")])
+        if maker == "other":
+            private = kv.store.get(MARKERS + b"private/").attributes
+            await kv.store.txn([], [put(b"k/d/first", b""), put(MARKERS + b"d/", b"", 0, private)])
+        else:
+            await (kv.mounted.mkdir(b"d", 0o700) if maker == "mkdir" else kv.mounted.rename(b"private", b"d"))
+        await kv.store.txn([], [put(b"k/d/sub/hidden", b"")])
+        assert not set(former) & set(await known(kv, b"d", b"d/sub"))
+        assert not any(kv.tree.list_names(ino, None, 10)[0] for ino in former)
 
     run(test)
