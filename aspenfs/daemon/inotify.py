@@ -128,7 +128,9 @@ class Inotify:
             watched.get(inodes.locate(inode)[0], set()).add(inode)
         self._is_watched = any(watched.values())
         for watches in self._trees:
-            await watches.update(watched[watches.tree], batches, names.keys(), has_gap=has_gap)
+            await watches.update(
+                watched[watches.tree], batches, names.keys(), has_gap=has_gap, later=self._batches
+            )
             await watches.finish(edits.get(watches.tree, ()), now_s)
         await self._send_all(echo)
         self._facts["revision"] = revision

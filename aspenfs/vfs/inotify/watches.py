@@ -68,10 +68,17 @@ class Watches:
         return (self._inodes.inode_of(self.tree, ino), name) if ino else NOWHERE
 
     async def update(
-        self, watched: Set[int], batches: Sequence[Batch], by_clients: Set[Place], *, has_gap: bool
+        self,
+        watched: Set[int],
+        batches: Sequence[Batch],
+        by_clients: Set[Place],
+        *,
+        has_gap: bool,
+        later: Sequence[Batch],
     ) -> None:
         """Works out the notices of names for `batches`, which must be older than the search for `watched`.
         `by_clients` are names that the kernel has not changed itself. `has_gap` means that batches are lost.
+        `later` are the batches of the next update, which go on arriving during this one.
         """
         self._watched = watched
         for inode in self._shown.keys() - watched:
@@ -87,7 +94,7 @@ class Watches:
             if has_gap or self.source.depends_on(self.ino(inode), keyspaces):
                 self._doubted.add(inode)
         for inode in new:
-            await self._begin(inode, batches, has_gap=has_gap)
+            await self._begin(inode, batches, later, has_gap=has_gap)
         inos = set(map(self.ino, watched))
         for count, (revision, events, is_own) in enumerate(batches, 1):
             changes = [one for event in events for one in self.source.changes(revision, event, inos)]
@@ -158,14 +165,17 @@ class Watches:
             return None
         return found
 
-    async def _begin(self, inode: int, batches: Sequence[Batch], *, has_gap: bool) -> None:
+    async def _begin(
+        self, inode: int, batches: Sequence[Batch], later: Sequence[Batch], *, has_gap: bool
+    ) -> None:
         """Sets the state of a newly found watch, which may be older than the batches."""
         ino, entries = self.ino(inode), await self._read(inode)
         if not entries:
             self._doubted.add(inode)
             entries = {ITSELF: Entry(0, stat.S_IFDIR if self.source.is_directory(ino) else stat.S_IFREG)}
-        elif inode in self._doubted:
-            entries = self.source.before(chain.from_iterable(one.events for one in batches), ino, entries)
+        elif inode in self._doubted or later:  # what was just read includes the later changes
+            events = chain.from_iterable(one.events for one in chain(batches, later))
+            entries = self.source.before(events, ino, entries)
         for name, entry in entries.items():
             self._keep((inode, name), entry)
             if has_gap:

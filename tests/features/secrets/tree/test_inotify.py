@@ -20,11 +20,12 @@ async def watch(user, path):
     watched = {inodes.inode_of(user.tree, (await user.stat(path)).ino)}
     user.api.store.observe(lambda revision, events, origin: batches.append(Batch(revision, events, False)))
 
-    async def notices():
+    async def notices(*, is_overtaken=False):
+        due = [] if is_overtaken else batches[:]
+        del batches[: len(due)]
         watches.notices.clear()
-        await watches.update(watched, batches, set(), has_gap=False)
+        await watches.update(watched, due, set(), has_gap=False, later=batches)
         await watches.finish((), 0)
-        batches.clear()
         return {f"{one.kind} {one.place[1].decode()}".strip() for one in watches.notices}
 
     return notices
@@ -43,6 +44,17 @@ def test_changes_between_a_watch_and_its_discovery_are_reported():
         await root.unlink("secret/app/removed")
         assert await notices() == {"modify changed", "delete removed", "create new", "modify new"}
         assert await notices() == set()
+
+    as_root(main)
+
+
+def test_changes_during_the_round_that_discovers_a_watch_are_reported():
+    async def main(root):
+        await put(root, "changed")
+        notices = await watch(root, "secret/app")
+        await put(root, "changed", "new", value="22")
+        found = await notices(is_overtaken=True) | await notices()
+        assert found == {"modify changed", "create new", "modify new"}
 
     as_root(main)
 
