@@ -102,7 +102,7 @@ class Services:
     """The container with three members, and the services on the first."""
 
     def __init__(self, box: Container, without: str | None) -> None:
-        self.box, self.changes, self.units = box, 0, ["web", "web.path", "app.path", UNIT]
+        self.box, self.changes, self.units = box, 0, ["web", UNIT]
         self.delays_s: dict[str, list[float]] = defaultdict(list)
         box.sh(CLUSTER)
         box.write("/etc/systemd/system/app.service.d/log.conf", "[Service]\nStandardOutput=append:/app.log\n")
@@ -165,6 +165,13 @@ class Services:
         time.sleep(max(0, end_s - time.monotonic()))
         self.box.sh("ip -n others link set far up")
 
+    def seal(self) -> None:
+        """Makes a change while the first member is sealed, at which a path unit fails."""
+        self.box.sh("aspen secrets seal")
+        self.change()
+        self.box.sh("until systemctl is-failed web.path; do sleep 0.5; done")
+        self.box.sh("awk '/^share [123]:/ { print $3 }' /root/shares | aspen secrets unseal")
+
     def requests(self, name: str) -> list[str]:
         return self.log(name).split("\n")[:-1]
 
@@ -194,10 +201,13 @@ class Services:
             self.check(event.__name__)
             time.sleep(max(0, now_s + CHANGE_S - time.monotonic()))
         self.box.sh("! grep -A20 ' ERROR ' /var/lib/aspenfs/daemon.log /srv/?/daemon.log")
-        self.box.sh("! journalctl --unit=web | grep -F '[emerg]'")  # nginx serves on after a failed reload
+        # nginx serves on after a failed reload, and a failed path unit is started again.
+        self.box.sh("! journalctl --unit=web --unit=app --unit='*.path' | grep -E 'emerg|Failed with'")
+        self.seal()
+        self.check("seal")
         for name, delays_s in self.delays_s.items():
             figures = f"median {statistics.median(delays_s):.1f} s, at most {max(delays_s):.1f} s"
-            print(f"{len(delays_s)} {name}s; until all services had the new values: {figures}")
+            print(f"{name} ({len(delays_s)}), until all services had the new values: {figures}")
         for name in URLS:
             times_s = [float(line.rpartition("=")[2]) for line in self.requests(name)]
             print(f"{len(times_s)} requests to {name}, none failed; the longest took {max(times_s):.1f} s")
