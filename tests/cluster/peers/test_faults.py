@@ -11,10 +11,17 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster.peers.links import PeerLink
 from aspenfs.limits import PEER_IDLE_MS
 from tests.support.cluster.nodes import Node, Row, in_trio, make_nodes, message, running
 from tests.support.faults.faultproxy import FaultProxy, running_proxy
 from tests.support.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def no_dialling_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The second node would bypass the proxy, and so end the fault that a test is waiting to see."""
+    monkeypatch.setattr(PeerLink, "_dial_back", lambda link: None)
 
 
 @asynccontextmanager

@@ -258,7 +258,7 @@ def test_a_person_logs_in_by_password_and_in_a_browser(server, host, issuer):
     server.write("auth/jwt/role/people", user_claim="email", allowed_redirect_uris=back)
     # The first request plays another web page, whose callback must not count.
     (browser := host.base / "browser").write_text(
-        f'#!/bin/sh\ncurl -sL "{back[0]}?state=x&code=y" "$1" >&2\n'
+        f'#!/bin/sh\ncurl -sf "{back[0]}?state=x&code=y" >&2 || curl -sL "$1" >&2\n'
     )
     browser.chmod(0o700)
     host.extra["BROWSER"] = str(browser)
