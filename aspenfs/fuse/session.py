@@ -80,9 +80,8 @@ async def serve(
             else:
                 _take_over(inherited, operations, notifier, nursery)
                 ready()
-            nursery.start_soon(
-                _terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier, operations.fs.values
-            )
+            values = None if keeping is None else operations.fs.values
+            nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope, keeping, notifier, values)
             log.info("serving mountpoint=%s hook=%s workers=%d", mountpoint, hooked, loop.WORKERS)
             await pyfuse3.main(min_tasks=loop.WORKERS, max_tasks=loop.WORKERS)
             if _stays(keeping):
