@@ -11,13 +11,17 @@ Every implementation passes `tests/support/state_machine/conformance.py`.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Watcher
+
+# In place of a barrier's inodes, for a read that reports its revision or is given one. It also waits for this
+# node's speculative writes, whose revision another member may have reported already.
+REVISION: Final = frozenset({0})
 
 
 class Store(Protocol):

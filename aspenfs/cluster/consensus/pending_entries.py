@@ -14,6 +14,7 @@ from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.schema import RowSchema
+from aspenfs.state_machine.store import REVISION
 
 
 class _Decoded(NamedTuple):
@@ -32,6 +33,8 @@ class PendingEntries:
 
     def affects(self, entry: Entry, inodes: Collection[int] | None) -> bool:
         """Whether applying `entry` may change a local read of `inodes` (None: of any key)."""
+        if inodes is REVISION:
+            return True
         if self._shown.get(entry.index) is entry:
             return False
         if entry.kind != EntryKind.PROPOSAL:

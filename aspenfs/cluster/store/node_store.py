@@ -42,7 +42,7 @@ from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.keys import USER_START
 from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
-from aspenfs.state_machine.store import Observer
+from aspenfs.state_machine.store import REVISION, Observer
 from aspenfs.state_machine.types import Record
 from aspenfs.state_machine.watch import Watcher
 
@@ -350,14 +350,14 @@ class NodeStore:
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
         self.health.check_sound()
-        self._replica.keep_lease(inodes)
+        self._replica.keep_lease(None if inodes is REVISION else inodes)
         if not self._replica.can_read(inodes):
             await self.consensus.read_index(inodes)
         return self.engine.revision
 
     def try_barrier(self) -> bool:
         """Passes a barrier if that needs no waiting, and returns whether it did."""
-        if is_current := self.is_current():
+        if is_current := self.is_current(REVISION):
             self._replica.keep_lease()
         return is_current
 

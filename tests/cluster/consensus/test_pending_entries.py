@@ -16,6 +16,7 @@ from aspenfs.features.files.core.scopes import inodes_changed_by
 from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Operation, delete, delete_range, get, merge, patch, put
 from tests.support.cluster.store_cluster import store_cluster
 
@@ -79,6 +80,7 @@ def test_only_own_work_that_reads_show_already_is_exempt(node: int, is_shown: bo
     pending, entry = PendingEntries(1, lambda _: is_shown, SCHEMA), proposal(node, group)
     assert pending.affects(entry, None) is pending.affects(entry, [6, 7]) is affects
     assert not pending.affects(entry, [8])
+    assert pending.affects(entry, REVISION)
 
 
 @pytest.mark.parametrize("kind", list(EntryKind))

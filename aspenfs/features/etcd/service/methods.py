@@ -17,6 +17,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
 from aspenfs.state_machine import history, leases
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Event, Record
 
 _STEP_KEYS: Final = 128  # that a range reads before other tasks run
@@ -81,7 +82,7 @@ class _Methods:
         `count` is that of the whole range. One key alone comes in the result, which saves a message.
         """
         store, params, (start, end) = self._store, call.params, key_range(call.params)
-        newest = store.revision if params["serializable"] else await store.barrier()
+        newest = store.revision if params["serializable"] else await store.barrier(REVISION)
         revision, wanted, count = params["revision"] or newest, params["rows"], 0
         if end == start + b"\0":
             return _one_key(start, store.get(start, revision=revision), newest)
@@ -117,7 +118,7 @@ class _Methods:
     async def compact(self, call: Call) -> int:
         """Discards the history below `revision`. As in etcd, the same revision cannot be compacted twice."""
         store, revision = self._store, call.params["revision"]
-        if revision > await store.barrier():
+        if revision > await store.barrier(REVISION):
             raise errors.FutureRevision(f"revision {revision}")
         oldest = history.compacted(store.engine.overlay)
         if revision < oldest or revision == oldest != 0:
@@ -178,7 +179,7 @@ class _Methods:
 
     async def _users_lease(self, call: Call) -> leases.Lease:
         """Returns the lease of a request. Raises LeaseNotFound, also for the leases of mounts."""
-        await self._store.barrier()
+        await self._store.barrier(REVISION)
         state, lease = self._store.engine.overlay, call.params["lease"]
         if not leases.is_of_user(state, lease):
             raise errors.LeaseNotFound(f"lease {lease}")

@@ -33,7 +33,7 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine import types
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.speculative import writers
-from aspenfs.state_machine.store import Dedup, Store
+from aspenfs.state_machine.store import REVISION, Dedup, Store
 from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
 
@@ -230,7 +230,7 @@ class KeyMethods:
         limit, asked = int_param(params, "limit", 0), int_param(params, "revision", 0)
         keys_only = param(params, "keys_only", bool, False)
         sizes_only = param(params, "sizes_only", bool, False)
-        revision = await self._store.barrier()
+        revision = await self._store.barrier(REVISION)
         if asked > revision:
             raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
         revision, is_one_revision, count = asked or revision, True, 0
@@ -364,7 +364,7 @@ class KeyMethods:
         deleted keys, whose tombstones remain until the state is written.
         """
         start, end = key_range(call.params)
-        await self._store.barrier()
+        await self._store.barrier(REVISION)
         first, stop, size = start, start, 0
         for key, record in islice(self._store.scan(start, end), CONTROL_DELETE_KEYS):
             first, stop, size = first if size else key, key + b"\0", size + len(key) + len(record.value)
@@ -390,7 +390,7 @@ class KeyMethods:
         one left.
         """
         store, revision = self._store, int_param(call.params, "revision", 0)
-        newest = await store.barrier()
+        newest = await store.barrier(REVISION)
         if revision > newest:
             raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
         try:
@@ -510,7 +510,7 @@ class _Leases:
         """Sends pages of [lease, ttl_ms, remaining_ms], and returns {count}. It omits the leases of mounts,
         which users must not end.
         """
-        await self._store.barrier()
+        await self._store.barrier(REVISION)
         mounts = {row.lease for _, row in self._store.range(SESSION_PREFIX, types.prefix_end(SESSION_PREFIX))}
         mounts |= {row.lease for _, row in self._store.range(writers.PREFIX, writers.END)}
         leases = sorted(lease for lease in self._store.leases() if lease[0] not in mounts)

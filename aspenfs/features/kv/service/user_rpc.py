@@ -30,6 +30,7 @@ from aspenfs.limits import CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS, STORE_KE
 from aspenfs.state_machine import types
 from aspenfs.state_machine.keys import KEYS, LEASE_OWNERS
 from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Batch, Compare, Operation, TxnResult
 from aspenfs.text import from_json_bytes
 
@@ -101,7 +102,7 @@ class _UserKeys:
             raise errors.NameTooLong("a bound of a range")
         keys = start[len(KEYS) :], call.params.get("end", b"")
         access = partial(UserAccess, self._rights, call.user, keys)
-        await self._store.barrier()
+        await self._store.barrier(REVISION)
         access().require_range(keys[0])
         return access
 
@@ -138,7 +139,7 @@ class _UserKeys:
         client = hashlib.blake2b(call.uid.to_bytes(4) + call.client, digest_size=CLIENT_ID_BYTES).digest()
         dedup = rpc.dedup_of(call.params, client)
         while retry.attempt():
-            await store.barrier()
+            await store.barrier(REVISION)
             await call.wait_room()
             checked = UserTransaction(self._rights, call.user)
             holds = checked.holds(compares)
