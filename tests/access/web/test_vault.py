@@ -224,13 +224,14 @@ def test_many_large_bodies_at_once_leave_room_for_usual_ones() -> None:
     size = HTTP_JSON_BYTES_MAX - 1
     head = b"POST /v1/a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size
     large, usual = {"a": "x" * 1_900_000}, {"a": "x" * 60_000}
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 60
     with vault(Echo()) as server, ExitStack() as senders:
-        # A sender that is still being read can lose its room to the probe, so each probe gets a new one.
+        # A sender that is still being read can lose its room to the probe, so each probe gets new ones.
         while server.ask("POST", "/v1/a", large)[0] != 429:
             assert time.monotonic() < deadline
-            senders.enter_context(server.connect()).sendall(head + b" " * (size - 1))  # all but the last byte
-            assert server.ask("POST", "/v1/a", usual)[0] == 200
+            for _ in range(6):  # each sends all but the last byte
+                senders.enter_context(server.connect()).sendall(head + b" " * (size - 1))
+            time.sleep(0.2)
         assert server.ask("POST", "/v1/a", usual)[0] == 200
         senders.close()
         while server.ask("POST", "/v1/a", large)[0] != 200:

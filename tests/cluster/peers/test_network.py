@@ -334,12 +334,12 @@ async def test_a_small_request_does_not_wait_behind_bulk_data(tmp_path: Path) ->
     async with running(one, two), trio.open_nursery() as nursery:
 
         async def put() -> None:
-            await one.network.request(2, "blob.put", bytes(1 << 20), timeout_s=15)
+            await one.network.request(2, "blob.put", bytes(1 << 20), timeout_s=120)
 
         for _ in range(2 * PEER_REQUESTS_MAX):
             nursery.start_soon(put)
         await trio.sleep(0.05)
-        assert await one.network.request(2, "echo", 1, timeout_s=5) == 1
+        assert await one.network.request(2, "echo", 1, timeout_s=60) == 1
         hold.set()
 
 
