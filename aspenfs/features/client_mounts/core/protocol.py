@@ -34,6 +34,10 @@ XATTR_PREFIX: Final = b"user."
 _LOGIN_FIELDS: Final = {"jwt": ("role", "jwt"), "approle": ("role_id", "secret_id"), "cert": ("name", "")}
 METHODS: Final = tuple(_LOGIN_FIELDS)  # by which a client logs in
 _CHAIN_MAX: Final = 8  # certificates of a login
+# What this release knows beyond 0.3.0. Each side names its own, and uses only those that the other has named.
+ABILITIES: Final = (
+    "values",  # O_DRAFT and the calls for whole values
+)
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
 WireStep = tuple[int, bytes, int]  # a negative directory stands for the path whose id is its complement
@@ -66,6 +70,7 @@ class Attach(NamedTuple):
     method: str = ""
     chain: tuple[bytes, ...] = ()
     signature: bytes = b""
+    abilities: tuple[str, ...] = ()
 
 
 class LoginRequest(NamedTuple):
@@ -97,9 +102,7 @@ class LoginAnswer(NamedTuple):
 
 
 class Attached(NamedTuple):
-    """A member's answer. `handles` are those that it still has of this client. `has_values` means
-    that it knows O_DRAFT and the calls for whole values, which release 0.3.0 does not.
-    """
+    """A member's answer. `handles` are those that it still has of this client."""
 
     member: str
     client: str
@@ -107,7 +110,7 @@ class Attached(NamedTuple):
     handles: tuple[int, ...]
     addresses: tuple[str, ...]
     authorities: tuple[bytes, ...]
-    has_values: bool = False
+    abilities: tuple[str, ...] = ()
 
 
 class Goodbye(NamedTuple):
@@ -280,11 +283,12 @@ def weight(name: str, arguments: Any, frame_bytes: int) -> int:
 def check_attach(value: Any) -> Attach:
     """Returns the greeting in a decoded frame. Raises ProtocolError, or NotSupported for another version."""
     match _after_magic(value):
-        case [bytes(id_), str(token), str(export), str(host), str(release), method, chain, bytes(signed), *_]:
+        case [bytes(id_), str(token), str(export), str(host), str(release), method, chain, bytes(sig), *more]:
             if len(id_) == ID_BYTES and method in ("", *METHODS) and _is_chain(chain):
-                return Attach(
-                    id_, token, export, _printable(host), _printable(release), method, chain, signed
-                )
+                named = more[0] if more and type(more[0]) is tuple else ()
+                shared = tuple(ability for ability in ABILITIES if ability in named)
+                host, release = _printable(host), _printable(release)
+                return Attach(id_, token, export, host, release, method, chain, sig, shared)
     raise errors.ProtocolError("not the greeting of a client")
 
 

@@ -140,9 +140,8 @@ class MemberLink:
     def is_connected(self) -> bool:
         return self._connection is not None and not self._connection.cause
 
-    @property
-    def has_values(self) -> bool:
-        return self.attached is None or self.attached.has_values
+    def knows(self, ability: str) -> bool:
+        return self.attached is None or ability in self.attached.abilities
 
     @property
     def is_responsive(self) -> bool:
@@ -354,6 +353,7 @@ class MemberLink:
             id_ = random.SystemRandom().randbytes(protocol.ID_BYTES)
         self._authorities = self._authorities or await dial.fetch_authorities(address, known.fingerprints)
         greeting = Attach(id_, known.token, known.export, socket.gethostname(), installed.release())
+        greeting = greeting._replace(abilities=protocol.ABILITIES)
         if known.login is None:
             return _Admission(address, id_, *await dial.attach(address, self._authorities, greeting))
         async with self._logging_in:

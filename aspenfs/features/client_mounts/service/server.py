@@ -155,7 +155,12 @@ class ClientServer:
             addresses.tune(stream.socket, unsent_bytes=_UNSENT_BYTES, silence_ms=PEER_IDLE_MS)
         own = self.resources.node_names().get(self.resources.store.node_id, "")
         attached = Attached(
-            own, grant.client, grant.stored.export, tuple(session.handles), *self.contact(), has_values=True
+            own,
+            grant.client,
+            grant.stored.export,
+            tuple(session.handles),
+            *self.contact(),
+            protocol.ABILITIES,
         )
         channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
         self._tasks.start_soon(self._renew, key, grant)

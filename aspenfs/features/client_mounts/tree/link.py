@@ -42,9 +42,8 @@ class Link(Protocol):
     def is_responsive(self) -> bool:
         """Whether the member was heard so recently that it surely has this client's session."""
 
-    @property
-    def has_values(self) -> bool:
-        """`Attached.has_values` of the last member, or True before the first."""
+    def knows(self, ability: str) -> bool:
+        """Returns whether the last member has named that one of `ABILITIES`, or True before the first."""
 
     def now_s(self) -> float: ...
 

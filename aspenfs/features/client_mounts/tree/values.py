@@ -34,7 +34,7 @@ class RemoteKey(RemoteValue, KeyFile):
     _is_edit, origin = False, 0  # of `content`
 
     def _check_member(self) -> None:
-        if not self._link.has_values:
+        if not self._link.knows("values"):
             raise errors.UpgradeNeeded("this member has no whole values")
 
     async def load(self) -> Value:
