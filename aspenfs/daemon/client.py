@@ -9,7 +9,7 @@ import mmap
 import os
 import resource
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +21,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.control.command import Call, Command
 from aspenfs.control.server import ControlServer
 from aspenfs.daemon.cache_expiry import TICK_S
+from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
 from aspenfs.daemon.takeover import Takeover
@@ -28,11 +29,13 @@ from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.value_host import value_host
 from aspenfs.features.client_mounts.core.export import SNAPSHOTS, TREES, Export
 from aspenfs.features.client_mounts.core.protocol import SLOW
+from aspenfs.features.client_mounts.service.inotify import RemoteWatches
 from aspenfs.features.client_mounts.service.link import WAIT_S, MemberLink
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.snapshots import RemoteSnapshots
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
 from aspenfs.fuse import handshake, tap
+from aspenfs.fuse.echo import Echo
 from aspenfs.fuse.extra_requests import ExtraRequests
 from aspenfs.fuse.locks import lock_calls
 from aspenfs.fuse.loop import SPIN_US
@@ -97,6 +100,7 @@ class Client:
         self._is_kept = takeover is not None and takeover.is_successor
         self._is_unmounting = self._is_unmounted = False
         self._calls_at_tick = self._calls_at_trim = 0
+        self._warnings: list[Callable[[], list[tuple[str, str]]]] = []
 
     async def run(self, progress: MountCallbacks) -> None:
         """Serves until unmounted, stopped by a signal, or asked to hand over."""
@@ -128,16 +132,17 @@ class Client:
             operations = Operations(filesystem, self._overrides)
             calls = {**ExtraRequests(operations).handlers(), **lock_calls(filesystem)}
             initialised = handshake.Handshake(_FLAGS, unwanted=handshake.ASYNC_DIO).initialised
+            echo = Echo(operations, options.mountpoint)
             try:
                 stays = await serve(
                     operations,
-                    RawCalls(calls, initialised, endless=operations.endless),
+                    RawCalls(calls, initialised, endless=operations.endless, echo=echo.answer),
                     options.mountpoint,
                     options.fuse_options(),
                     spin_us=SPIN_US if options.spin_us is None else options.spin_us,
                     no_spin=lambda: link.is_busy,
                     notifier=self._notifier,
-                    ready=partial(self._mounted, progress),
+                    ready=partial(self._mounted, nursery, progress, echo),
                     stop=self._stop,
                     keeping=None if takeover is None else takeover.keeping(self._stays, self._ending),
                 )
@@ -183,7 +188,13 @@ class Client:
             self._filesystem.add_tree(partial(kind, index, remote, time.time_ns()))
         return remote
 
-    def _mounted(self, progress: MountCallbacks) -> None:
+    def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks, echo: Echo) -> None:
+        if self._options.inotify:
+            watches = RemoteWatches(self._remote, os.fsencode(self._options.subtree))
+            inotify = Inotify(self._filesystem, None, watches, is_successor=self._is_kept)
+            watches.wake = inotify.wake
+            self._warnings += inotify.warnings, watches.warnings
+            nursery.start_soon(inotify.run, echo, self._stop)
         progress.mounted()
         self._is_kept = self._takeover is not None
         progress.ready({"ready": True})
@@ -294,6 +305,7 @@ class Client:
         elif link.login.failure:
             warnings.append(self._login_failed())
         warnings += self._value_failures.warnings()
+        warnings += (warning for source in self._warnings for warning in source())
         lost_files, lost_locks, lost_at_s = self._losses()
         if time.time() - lost_at_s < _LOSS_WARNING_S:
             cause = f"lost with a member: unsynced changes of {lost_files} files, locks of {lost_locks}"

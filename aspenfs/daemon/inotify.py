@@ -13,13 +13,14 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.daemon.open_writers import ANSWER_S, OpenWriters
+from aspenfs.daemon.open_writers import ANSWER_S
 from aspenfs.daemon.tasks import pause
 from aspenfs.fuse.echo import Echo
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.filesystem import FileSystem
-from aspenfs.vfs.inotify.source import ITSELF, Place
+from aspenfs.vfs.fronts import Front
+from aspenfs.vfs.inotify.source import ITSELF, Place, Writers
 from aspenfs.vfs.inotify.watches import Batch, Notice, Watches
 from aspenfs.vfs.tree import Invalidation, Tree
 
@@ -40,10 +41,12 @@ _LASTING: Final = (errno.ECHILD, errno.EROFS, errno.ENODEV, errno.ENOTCONN)  # t
 
 
 class Inotify:
-    """Construct it before the store runs, so that a successor sees the changes with which it catches up."""
+    """Construct it before the store runs, so that a successor sees the changes with which it catches up.
+    A client has no store: its trees fetch their changes, and call `wake`.
+    """
 
-    def __init__(self, fs: FileSystem, store: Store, writers: OpenWriters, *, is_successor: bool) -> None:
-        self._fs, self._store, self._writers = fs, store, writers
+    def __init__(self, fs: FileSystem, store: Store | None, writers: Writers, *, is_successor: bool) -> None:
+        self._fs, self._store, self._writers = fs, fs.coherence.store if store is None else store, writers
         trees = [(tree, tree.inotify) for tree in fs.inodes.trees if tree.inotify is not None]
         self._trees = [Watches(fs.inodes, *each, trio.lowlevel.checkpoint) for each in trees]
         self._origins = [tree.origin for tree, _ in trees if tree.origin is not None]
@@ -55,8 +58,11 @@ class Inotify:
         self._has_gap = self._is_watched = is_successor
         self._rested_s = 0.0  # when the searches so far have had their rest
         self._changed, self._failure = trio.Event(), ""
-        store.observe(self._observe, {keyspace for tree, _ in trees for keyspace in tree.keyspaces})
-        fs.fronts.changed = self._changed_by_front
+        self._searched_s = time.monotonic()
+        if store is not None:
+            store.observe(self._observe, {keyspace for tree, _ in trees for keyspace in tree.keyspaces})
+        fs.fronts.observers.append(self._changed_by_front)
+        fs.fronts.gaps.append(self._compare_all)
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         is_own = origin in self._origins
@@ -70,7 +76,9 @@ class Inotify:
             self._batches.append(Batch(revision, events, is_own))
         self._changed.set()
 
-    def _changed_by_front(self, tree: Tree, changed: Invalidation) -> None:
+    def _changed_by_front(self, tree: Tree, changed: Invalidation, by: Front | None) -> None:
+        if by is None:
+            return
         if changed.parent is not None:
             self._client_names[self._fs.inodes.inode_of(tree, changed.parent), changed.name] = (
                 time.monotonic()
@@ -79,8 +87,10 @@ class Inotify:
             self._client_edits.setdefault(tree, set()).add((changed.ino, changed.data))
             self._changed.set()
 
-    def compare_all(self, cause: object = None) -> None:
-        """Call it when the state has changed without events."""
+    def wake(self) -> None:
+        self._changed.set()
+
+    def _compare_all(self) -> None:
         self._has_gap = True
         self._changed.set()
 
@@ -129,9 +139,15 @@ class Inotify:
         self._is_watched = any(watched.values())
         for watches in self._trees:
             await watches.update(
-                watched[watches.tree], batches, names.keys(), has_gap=has_gap, later=self._batches
+                watched[watches.tree],
+                batches,
+                names.keys(),
+                has_gap=has_gap,
+                later=self._batches,
+                since_s=self._searched_s,
             )
             await watches.finish(edits.get(watches.tree, ()), now_s)
+        self._searched_s = now_s
         await self._send_all(echo)
         self._facts["revision"] = revision
         return cost_s

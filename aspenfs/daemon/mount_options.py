@@ -50,7 +50,7 @@ REMEMBERED = (
     *_OF_FEATURES,
 )
 _WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
-_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "inotify", "listen", "advertise"})
+_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
 if TYPE_CHECKING:

@@ -208,6 +208,9 @@ class Node:
             notifier,
             filesystem,
         )
+        self._writers = OpenWriters(
+            filesystem, peers, lambda: cluster.members.configuration.members - {store.node_id}
+        )
         self.trees = trees = Trees(
             Resources(
                 store=store,
@@ -236,6 +239,7 @@ class Node:
                 is_removed=cluster.is_removal_final,
                 removed_since_ca=cluster.removed_since_ca,
                 users=mount_view(options),
+                writers=self._writers,
             ),
             filesystem,
         )
@@ -261,15 +265,12 @@ class Node:
         store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
         store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
         self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
-        self._writers = OpenWriters(
-            filesystem, peers, lambda: cluster.members.configuration.members - {store.node_id}
-        )
         self._inotify: Inotify | None = None
         if options.inotify:
             self._inotify = Inotify(filesystem, store, self._writers, is_successor=self._is_kept)
             status.warnings.append(self._inotify.warnings)
-            store.replaced.append(self._inotify.compare_all)
-            store.ahead.ended.append(self._inotify.compare_all)
+        store.replaced.append(filesystem.fronts.report_gap)
+        store.ahead.ended.append(filesystem.fronts.report_gap)
         self._is_unmounting = self._is_unmounted = False
         self._announcing = trio.CancelScope()
 

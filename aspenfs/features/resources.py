@@ -12,6 +12,7 @@ from aspenfs.host.local_user import MountView
 from aspenfs.seams import Clock, PeerCallbacks, Succession
 from aspenfs.state_machine.store import Store
 from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inotify.source import Writers
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tasks import Tasks
 from aspenfs.vfs.tree import Tree, Usage
@@ -68,6 +69,7 @@ class Resources:
     is_removed: Callable[[], bool] = bool  # whether the cluster has removed this node
     removed_since_ca: Callable[[], Sequence[str]] = tuple  # former members that may have the CA's key
     options: Mapping[str, Any] = field(default_factory=dict)  # the values of `Feature.options`, by name
+    writers: Writers | None = None
 
     def with_released_options(self) -> "Resources":
         """Returns a copy in which the four fields of release 0.3.0 have the values of `options`."""

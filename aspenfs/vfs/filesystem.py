@@ -738,6 +738,7 @@ class FileSystem:
         """Invalidates a changed item in all fronts except `by`; None stands for this mount's kernel."""
         if by is not None:
             self.invalidate(tree, invalidation)
+        self.fronts.changed(tree, invalidation, by)
         self.fronts.invalidate(tree, invalidation, by)
 
     def _announce_inode(self, inode: int, data: bool) -> None:
@@ -766,8 +767,8 @@ class FileSystem:
         if not tree.checks_paths:  # the fronts share no inodes of it
             return await operation()
         children = [await self._child(tree, *name) for name in names]
-        for parent, name in names if by is not None else ():  # first: its events may come before its result
-            self.fronts.changed(tree, Invalidation(parent=parent, name=name))
+        for parent, name in names:  # first: its events may come before its result
+            self.fronts.changed(tree, Invalidation(parent=parent, name=name), by)
         has_failed = True
         try:
             result, has_failed = await operation(), False

@@ -25,14 +25,25 @@ class Front(Protocol):
 
 class Fronts:
     """Records which fronts hold which inodes, and passes invalidations to them. A tree keeps its state for a
-    held inode, as for one that the kernel knows. `are_used` is whether any front has ever held one. `changed`
-    receives what a front other than the kernel changes, for inotify.
+    held inode, as for one that the kernel knows. `are_used` is whether any front has ever held one.
+
+    For inotify, `observers` receive what each front changes, with None for the kernel, and `gaps` are called
+    when the state has changed without events.
     """
 
     def __init__(self) -> None:
         self.holders: dict[tuple[Tree, int], set[Front]] = {}
         self.are_used = False
-        self.changed: Callable[[Tree, Invalidation], None] = lambda tree, changed: None
+        self.observers: list[Callable[[Tree, Invalidation, Front | None], None]] = []
+        self.gaps: list[Callable[[], None]] = []
+
+    def changed(self, tree: Tree, change: Invalidation, by: Front | None) -> None:
+        for observer in self.observers:
+            observer(tree, change, by)
+
+    def report_gap(self, cause: object = None) -> None:
+        for callback in self.gaps:
+            callback()
 
     def hold(self, front: Front, tree: Tree, ino: int) -> None:
         self.holders.setdefault((tree, ino), set()).add(front)
@@ -48,8 +59,6 @@ class Fronts:
     def invalidate(self, tree: Tree, invalidation: Invalidation, but: Front | None = None) -> None:
         """Passes an invalidation to the fronts that hold its inode, or the directory of its name."""
         ino, data, parent, name, child = invalidation
-        if but is not None:
-            self.changed(tree, invalidation)
         if ino is not None:
             self._pass(tree, ino, Invalidation(ino, data), but)
         if parent is not None:

@@ -332,5 +332,3 @@ def test_inotify_is_remembered_until_noinotify_and_refused_where_it_cannot_work(
     assert "inotify" not in after_inotify("ro,noinotify").to_json()  # release 0.3.0 would refuse it
     with pytest.raises(errors.InvalidArgument, match=r"needs a writable mount.*remembers inotify"):
         after_inotify("ro")
-    with pytest.raises(errors.InvalidArgument, match="inotify is for members"):
-        parse("inotify,client=/etc/client")

@@ -364,6 +364,15 @@ class AccessCore:
         )
         return self._authorizers.keep(caller, authorizer, revision)
 
+    async def policy_authorizer(self, policy: str) -> "Authorizer":
+        """Returns the rights of one policy, for what the node does on its holders' behalf. Raises Sealed."""
+        opened, identity = await self._prepared(), CallerIdentity(name=f"policy {policy}", policies=(policy,))
+        hashed, who = await opened.path_hashes.load(), CallerCredentials(client=policy)
+        acl = await opened.policies.acl(identity)
+        return Authorizer(
+            identity, acl, lambda action, path: self._entry(who, action, hashed(path), identity)
+        )
+
     async def admit(self, caller: CallerCredentials, path: str) -> "Authorizer":
         """Authenticates a caller for one request to another tree. Raises Sealed or AccessDenied.
 

@@ -1,6 +1,6 @@
 """What secrets/ offers to other features: its files for a client, a KV mount's kind, and SSH authorities."""
 
-from typing import Protocol
+from typing import Final, Protocol
 
 from cryptography.hazmat.primitives.serialization import SSHCertificate
 
@@ -8,12 +8,16 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.router import AccessCore
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned as is_unversioned
+from aspenfs.features.secrets.core.pki.owned import ExportOwner as ExportOwner
 from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.ssh.keys import PublicKey, wire_form
 from aspenfs.features.secrets.core.ssh.keys import public_text as public_text
+from aspenfs.features.secrets.tree.pki import PUBLIC
 from aspenfs.features.secrets.tree.scope import SecretsScope as SecretsScope
 from aspenfs.features.secrets.tree.tree import SecretsTree as SecretsTree
 from aspenfs.features.secrets.tree.writers import SecretWriter as SecretWriter
+
+PUBLIC_PKI_FILES: Final = tuple(PUBLIC)
 
 
 class SshAuthority(Protocol):

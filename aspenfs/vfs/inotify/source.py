@@ -1,9 +1,22 @@
 """The interface through which a tree reports changes for inotify. Inode numbers are the tree's."""
 
+import math
+import stat
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Container, Hashable, Iterable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Container,
+    Hashable,
+    Iterable,
+    Mapping,
+    Sequence,
+    Set,
+)
+from typing import Final, NamedTuple, Protocol
 
+from aspenfs import errors
 from aspenfs.state_machine.types import Event
 
 ITSELF: Final = b""
@@ -27,6 +40,18 @@ class Change(NamedTuple):
     name: bytes
     old: Entry | None
     new: Entry | None
+
+
+def differences(ino: int, old: Mapping[bytes, Entry], new: Mapping[bytes, Entry]) -> list[Change]:
+    names = (name for name in {**old, **new} if old.get(name) != new.get(name))
+    return [Change(ino, name, old.get(name), new.get(name)) for name in names]
+
+
+class Writers(Protocol):
+    """Finds the files that are open for writing on any host. `OpenWriters` implements and describes it."""
+
+    def tick(self) -> None: ...
+    async def find(self, tree: str, changed_s: Mapping[bytes, float]) -> set[bytes]: ...
 
 
 class ChangeSource(ABC):
@@ -54,6 +79,21 @@ class ChangeSource(ABC):
     def shared_name(self, ino: int, name: bytes) -> bytes:
         """Returns a name for the file at a place that is the same on all nodes."""
 
+    async def read(
+        self, ino: int, step: Callable[[], Awaitable[None]], names_max: float = math.inf
+    ) -> dict[bytes, Entry]:
+        """Returns the entries of an inode, first its own, or none if it is gone. Raises Overloaded."""
+        if (itself := await self.entry(ino, ITSELF)) is None:
+            return {}
+        found = {ITSELF: itself}
+        if stat.S_ISDIR(itself.mode):
+            async for names in self.names(ino):
+                found |= {name: entry for name in names if (entry := await self.entry(ino, name))}
+                if len(found) > names_max:
+                    raise errors.Overloaded("the watched directories have too many names")
+                await step()
+        return found
+
     def places_of(self, ino: int) -> Iterable[Place]:
         """Returns the names of a file, unless the tree `has_links`."""
         return ()
@@ -68,6 +108,10 @@ class ChangeSource(ABC):
         """Returns what an event of any keyspace has changed. The store may be newer by now."""
         return ()
 
+    def for_another_reader(self) -> "ChangeSource":
+        """Returns a source whose `changes` take nothing from those of this one."""
+        return self
+
     def rename_key(self, entry: Entry) -> Hashable:
         """Returns what a rename keeps of a file, or None if its renames cannot be recognised."""
         return entry.number or None
@@ -81,3 +125,13 @@ class ChangeSource(ABC):
     def before(self, events: Iterable[Event], ino: int, now: dict[bytes, Entry]) -> dict[bytes, Entry]:
         """Returns the entries of a newly watched inode before `events`. In doubt a file's content differs."""
         return now
+
+    # --- for a tree of a client ---
+
+    async def fetch(
+        self, watched: Set[int], new: Set[int], since_s: float
+    ) -> Sequence[tuple[Sequence[Change], bool]]:
+        """Returns the changes of each revision since the last call, with whether this mount has made them.
+        The watches of `new` were added after the time `since_s`.
+        """
+        return ()

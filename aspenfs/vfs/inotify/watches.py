@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.inodes import MountInodes
-from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place
+from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place, differences
 from aspenfs.vfs.tree import Tree
 
 Kind = Literal["create", "delete", "move", "attrib", "modify", "close_write"]
@@ -75,11 +75,15 @@ class Watches:
         *,
         has_gap: bool,
         later: Sequence[Batch],
+        since_s: float = 0,
     ) -> None:
         """Works out the notices of names for `batches`, which must be older than the search for `watched`.
         `by_clients` are names that the kernel has not changed itself. `has_gap` means that batches are lost.
-        `later` are the batches of the next update, which go on arriving during this one.
+        `later` are the batches of the next update, which go on arriving during this one. `since_s` is when
+        the search for the last update began.
         """
+        inos, new = set(map(self.ino, watched)), watched - self._shown.keys()
+        fetched = await self.source.fetch(inos, set(map(self.ino, new)), since_s)
         self._watched = watched
         for inode in self._shown.keys() - watched:
             for name in list(self._shown[inode]):
@@ -89,13 +93,13 @@ class Watches:
         if not watched:
             return
         keyspaces = {event.key[:2] for batch in batches for event in batch.events}
-        new = watched - self._shown.keys()
         for inode in watched:
             if has_gap or self.source.depends_on(self.ino(inode), keyspaces):
                 self._doubted.add(inode)
         for inode in new:
             await self._begin(inode, batches, later, has_gap=has_gap)
-        inos = set(map(self.ino, watched))
+        for some, is_own in fetched:
+            self._apply(some, is_own=is_own)
         for count, (revision, events, is_own) in enumerate(batches, 1):
             changes = [one for event in events for one in self.source.changes(revision, event, inos)]
             is_own = is_own and not any(self._place(*one[:2]) in by_clients for one in changes)
@@ -146,16 +150,9 @@ class Watches:
 
     async def _read(self, inode: int) -> dict[bytes, Entry] | None:
         """Returns what an inode shows now, or None while that is hidden, as by a policy or the seal."""
-        ino, source = self.ino(inode), self.source
         try:
             await self._step()
-            if (itself := await source.entry(ino, ITSELF)) is None:
-                return {}
-            found = {ITSELF: itself}
-            if stat.S_ISDIR(itself.mode):
-                async for names in source.names(ino):
-                    found |= {name: entry for name in names if (entry := await source.entry(ino, name))}
-                    await self._step()
+            return await self.source.read(self.ino(inode), self._step)
         except errors.AccessDenied:
             self._doubted.discard(inode)  # until the policies change
             for place in [place for place in self.unclosed if place[0] == inode]:
@@ -163,7 +160,6 @@ class Watches:
             return None
         except errors.AspenError:
             return None
-        return found
 
     async def _begin(
         self, inode: int, batches: Sequence[Batch], later: Sequence[Batch], *, has_gap: bool
@@ -186,9 +182,7 @@ class Watches:
         for inode in list(self._doubted):
             if (now := await self._read(inode)) is not None:
                 self._doubted.discard(inode)
-                ino, old = self.ino(inode), self._shown[inode]
-                names = (name for name in old | now if old.get(name) != now.get(name))
-                changes += (Change(ino, name, old.get(name), now.get(name)) for name in names)
+                changes += differences(self.ino(inode), self._shown[inode], now)
         self._apply(changes, is_own=False)
 
     # --- changes ---

@@ -53,8 +53,12 @@ def test_a_client_sees_its_export_and_nothing_else(member: Node, host: ClientHos
     host.attach(add_client(member, "part", "ci-1"))
 
     assert host.sh(
-        "echo x > files/a/b/x; find . -type f | sort; cat kv/app/k secrets/secret/ci/db"
-    ).split() == [*("./files/a/b/x", "./kv/app/k", "./secrets/secret/ci/db", "1", "hunter2")]
+        "echo x > files/a/b/x; find . -type f | LC_ALL=C sort; cat kv/app/k secrets/secret/ci/db"
+    ).split() == [
+        *("./files/a/b/x", "./kv/app/k", "./secrets/.env/secret/ci/db", "./secrets/secret/ci/db"),
+        "1",
+        "hunter2",
+    ]
     assert member.sh("cat files/a/b/x; stat -c %u:%g files/a/b/x").split() == ["x", "1000:1000"]
     for path in ("kv/app/k", "files/a/new", "secrets/secret/ci/db"):
         assert "Read-only file system" in host.sh(f"(echo y > {path}) 2>&1", check=False)

@@ -11,6 +11,7 @@ from aspenfs.limits import NAME_BYTES_MAX
 
 TREES: Final = ("files", "kv", "secrets", ".snapshots")  # an index is a part of inode numbers on the wire
 FILES, KV, SECRETS, SNAPSHOTS = range(len(TREES))
+ENVIRONMENT: Final = b"secrets/.env"
 PATHS_MAX: Final = 64  # of one export
 PATH_BYTES_MAX: Final = 1024
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
@@ -46,7 +47,8 @@ SNAPSHOTS_PATH: Final = ExportPath(b".snapshots/top", is_writable=False)
 
 class Export(NamedTuple):
     """`snapshots_after` has a revision for each of `in_snapshots`: only later snapshots show that path. If it
-    is empty, all do.
+    is empty, all do. `companions` are the read-only paths that come with those of secrets/: environment
+    files, and the public files of a CA. A member adds them when it reads the export.
     """
 
     name: str
@@ -54,14 +56,13 @@ class Export(NamedTuple):
     uid: int
     gid: int
     snapshots_after: tuple[int, ...] = ()
+    companions: tuple[bytes, ...] = ()
 
     @classmethod
     def from_fields(cls, fields: Any) -> "Export":
         """Rebuilds an export from its msgpack form. A later release may append fields."""
         name, paths, uid, gid, *more = fields
-        return cls(
-            name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid, tuple(more[0] if more else ())
-        )
+        return cls(name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid, *map(tuple, more[:2]))
 
     def without_older_snapshots(self, revision: int, former: "Export | None") -> "Export":
         """Returns the export without the snapshots up to `revision`, apart from what `former` has shown."""
@@ -83,8 +84,13 @@ class Export(NamedTuple):
 
     @property
     def reachable(self) -> tuple[ExportPath, ...]:
-        """Its paths, and their snapshots."""
-        return (*self.paths, SNAPSHOTS_PATH) if self.in_snapshots else self.paths
+        """Its paths, their companions and their snapshots."""
+        paths = *self.paths, *(ExportPath(path, is_writable=False) for path in self.companions)
+        return (*paths, SNAPSHOTS_PATH) if self.in_snapshots else paths
+
+    @property
+    def has_environment(self) -> bool:
+        return any(is_within(path, ENVIRONMENT) for path in self.companions)
 
     def described(self) -> dict[str, Any]:
         """Returns the export as `aspen export list --json` shows it."""

@@ -37,6 +37,7 @@ _CHAIN_MAX: Final = 8  # certificates of a login
 # What this release knows beyond 0.3.0. Each side names its own, and uses only those that the other has named.
 ABILITIES: Final = (
     "values",  # O_DRAFT and the calls for whole values
+    "inotify",  # the calls watch, unwatch and writers
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -54,6 +55,15 @@ class Notice(IntEnum):
     TICKET = 6  # number, its new ticket; empty if no ticket leads to it any more
     CONTACT = 7  # addresses of the members, certificates of the CAs
     EXPIRY = 8  # seconds that the token of a client that logs in has left
+    WATCHED = 16  # index of a tree, a `Watched`, and the fields of that
+
+
+class Watched(IntEnum):
+    """The kinds of notices for inotify."""
+
+    SHOWN = 1  # key, path of a directory, pairs of a name and its entry; the empty name begins anew
+    CHANGED = 2  # the changes of a revision, with keys for inodes; whether this client alone has made them
+    DROPPED = 3  # key
 
 
 class Attach(NamedTuple):
@@ -231,6 +241,9 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "test_lock": _fields(_HANDLE, _LOCK),
     "close_locks": _fields(_HANDLE, _U64),
     "forget": _fields(_array(_U63, ITEMS_MAX)),
+    "watch": _fields(_U63, _INODE, _U63, _is_flag),
+    "unwatch": _fields(_array(_U63, ENTRIES_MAX)),
+    "writers": _fields(_array(_fields(_U63, _bytes(NAME_BYTES_MAX), _U63), ENTRIES_MAX)),
     "sync": _fields(),
     "detach": _fields(),
 }

@@ -21,6 +21,7 @@ from aspenfs.features.client_mounts.core.protocol import XATTR_PREFIX, Reference
 from aspenfs.features.client_mounts.service.client_cache import ClientCache, Known
 from aspenfs.features.client_mounts.service.permissions import READ, SEARCH, WRITE, access_of, check_mode
 from aspenfs.features.client_mounts.service.session import Opened, Session
+from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs.filesystem import retry_refusal
 from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
@@ -92,12 +93,15 @@ class ClientCall:
     changes when they were read.
     """
 
-    def __init__(self, session: Session, cache: ClientCache, cursors: Cursors, call: WireCall) -> None:
+    def __init__(
+        self, session: Session, cache: ClientCache, cursors: Cursors, watched: WatchedInodes, call: WireCall
+    ) -> None:
         self._session, self._cache, self._cursors, self._call = session, cache, cursors, call
         self._member, self._user = session.member, session.user
         self._filesystem, self._coherence = session.member.filesystem, session.member.coherence
         self.entries: list[tuple[Known, int, Attr]] = []
         self._used: list[Opened] = []
+        self._watched = watched
 
     def run(self) -> Awaitable[Any]:
         running: Awaitable[Any] = getattr(self, self._call.name)(*self._call.arguments)
@@ -337,6 +341,27 @@ class ClientCall:
         known = await self._find(reference)
         await self._attr(known)
         return await known.scope.tree.statfs_at(known.ino, whole)
+
+    # --- inotify ---
+
+    async def watch(self, key: int, reference: Reference, age_ms: int, with_names: bool) -> None:
+        known = await self._find(reference)
+        await self._coherence.barrier()
+        attr = await self._attr(known)
+        if has_names := with_names and stat.S_ISDIR(attr.mode):
+            await self._check(known, attr, READ | SEARCH)
+        await self._watched.add(key, known, age_ms / 1000, has_names=has_names)
+
+    async def unwatch(self, keys: Sequence[int]) -> None:
+        await self._watched.remove(keys)
+
+    async def writers(self, places: Sequence[tuple[int, bytes, int]]) -> list[bool]:
+        """The changes of a writer that has just closed its file are sent before the answer."""
+        found = await self._watched.writers(places)
+        if not all(found):
+            await self._coherence.barrier()
+            await self._watched.catch_up()
+        return found
 
     # --- attributes ---
 

@@ -26,6 +26,7 @@ from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCal
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.features.client_mounts.service.throttle import Throttle
+from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.features.files.api import commit_file
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
 
@@ -59,6 +60,7 @@ class ClientChannel(PeerChannel):
         super().__init__(stream)
         self.session, self.attach, self.address = session, attach, address
         self.cache, self._cursors = ClientCache(session, self.notify), Cursors()
+        self._watched = WatchedInodes(session.member.changes, self.cache, self.notify)
         self.since_ns, self.call_count = session.member.clock.time_ns(), 0
         self.is_idle, self.is_leaving, self.has_detached = trio.Event(), False, False
         self._tasks, self._ended = tasks, ended
@@ -181,6 +183,7 @@ class ClientChannel(PeerChannel):
                 self._tasks.start_soon(self._run, call, scope)
             if self._queue:
                 await trio.lowlevel.checkpoint()
+        self._watched.close()
         self.cache.close()
         self._ended(self)
         self.is_idle.set()
@@ -196,7 +199,7 @@ class ClientChannel(PeerChannel):
             await self._changed.wait()
 
     async def _run(self, wire: WireCall, scope: trio.CancelScope) -> None:
-        call = ClientCall(self.session, self.cache, self._cursors, wire)
+        call = ClientCall(self.session, self.cache, self._cursors, self._watched, wire)
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         if self._is_slow(wire):
             self._slow.add(scope)

@@ -6,8 +6,9 @@ enough, because this record has only inodes that the client was given.
 """
 
 import hmac
+import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from aspenfs import errors
@@ -36,6 +37,7 @@ class Known:
     ticket: bytes
     changes: int = 0
     has_left: bool = False
+    given_s: float = field(default_factory=time.monotonic)
 
     def is_inside(self) -> bool:
         return not self.has_left and self.scope.contains(self.path, self.ino)

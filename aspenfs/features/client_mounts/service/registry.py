@@ -21,14 +21,15 @@ import msgpack
 from aspenfs import errors
 from aspenfs.access.core.decision import Decision, Listed, Subject, decide
 from aspenfs.access.core.joint_requests import joint_requests, with_system_rows
+from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.policies.policy_store import ROWS as POLICIES
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.unsealed import SYSTEM, UnsealedCore
-from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
+from aspenfs.features.client_mounts.core.export import ENVIRONMENT, SECRETS, Export, ExportPath, is_within
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
-from aspenfs.features.secrets.api import is_unversioned
+from aspenfs.features.secrets.api import PUBLIC_PKI_FILES, ExportOwner, is_unversioned
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.lru import Lru
 from aspenfs.state_machine.retry import Retry
@@ -47,6 +48,12 @@ class StoredExport(NamedTuple):
     export: Export
     key: bytes
     revision: int
+
+    @property
+    def owner(self) -> ExportOwner:
+        """Who owns the certificates that its clients request."""
+        digest = hashlib.blake2b(b"certificates", key=self.key, digest_size=6).digest()
+        return ExportOwner((1 << 32) + int.from_bytes(digest), f"export-{self.export.name}")
 
 
 class Grant(NamedTuple):
@@ -109,7 +116,19 @@ class Registry:
         if (entry := await storage.get(_EXPORTS + name)) is None:
             return None
         fields, key, *_ = msgpack.unpackb(entry.value)
-        return self._exports.keep(name, StoredExport(Export.from_fields(fields), key, entry.revision))
+        export = await self._with_companions(Export.from_fields(fields))
+        return self._exports.keep(name, StoredExport(export, key, entry.revision))
+
+    async def _with_companions(self, export: Export) -> Export:
+        mounts, found = (await self._opened()).mounts, list[bytes]()
+        is_taken = any(is_within(path.path, ENVIRONMENT) for path in export.paths)  # by an engine
+        for name in (b"/".join(path.names) for path in export.paths if path.tree == SECRETS):
+            place = await mounts.find(name.decode(errors="replace"))
+            if place is not None and _role_at(*place):
+                found += (f"secrets/{place[0].path}/{file}".encode() for file in PUBLIC_PKI_FILES)
+            elif not is_taken:
+                found.append(b"/".join((ENVIRONMENT, name)))
+        return export._replace(companions=tuple(dict.fromkeys(found)))
 
     async def require(self, name: str) -> StoredExport:
         if (stored := await self.find(name)) is None:
@@ -125,13 +144,13 @@ class Registry:
         AlreadyExists if somebody else's policy is in the way.
         """
         await self.check_policy(export.name)
+        key = former.key if former is not None else self._secrets.entropy.random_bytes(_KEY_BYTES)
         rules = [_rule(_admission_path(export.name), ("read",))]
         for path in export.paths:
             if path.tree == SECRETS:
-                rules += await self._secret_rules(path)
+                rules += await self._secret_rules(path, StoredExport(export, key, 0).owner)
         if former is None and await self.find(export.name) is None:
             await self._revoke_all(export.name, by)  # a deleted export's tokens would fit this one
-        key = former.key if former is not None else self._secrets.entropy.random_bytes(_KEY_BYTES)
         row, storage = _EXPORTS + export.name, await self._storage()
         text, policy = _marked(export.name, "".join(rules)), _policy_path(export.name)
         await self._secrets.permit(
@@ -154,17 +173,25 @@ class Registry:
         text = await (await self._opened()).policies.text(f"export-{export}")
         return text is not None and text != _marked(export, text.partition("\n")[2])
 
-    async def _secret_rules(self, path: ExportPath) -> list[str]:
+    async def _secret_rules(self, path: ExportPath, owner: ExportOwner) -> list[str]:
         text = b"/".join(path.names).decode(errors="replace")
         found = await (await self._opened()).mounts.find(text)
-        if found is None or found[0].type != "kv":
+        if found is None or (found[0].type != "kv" and not _role_at(*found)):
             raise errors.InvalidArgument(
-                f"{path} is not in a KV engine: export a path such as secrets/secret/app; clients reach the "
-                "other engines by Vault's API"
+                f"{path} is not in a KV engine: export a path such as secrets/secret/app, or a role such "
+                "as secrets/pki/roles/web; clients reach the other engines by Vault's API"
             )
         if set(text) & set('*+{}"\\\ufffd') or not text.isprintable():
             raise errors.InvalidArgument(f"{path} has characters that a policy cannot name")
         mount, below = found
+        if role := _role_at(mount, below):
+            if not path.is_writable:
+                raise errors.InvalidArgument(
+                    f"{path} cannot be read-only, since its clients request certificates with mkdir: put :ro "
+                    "behind the other paths only"
+                )
+            proof = owner.proof_path(mount.path, role)
+            return [_rule(f"{mount.path}/issue/{role}", ("update",)), _rule(proof, ("read",))]
         places = [mount.path] if is_unversioned(mount) else [f"{mount.path}/data", f"{mount.path}/metadata"]
         rules = []
         for place in places:
@@ -373,6 +400,12 @@ class Registry:
             await opened.logins.terms(token, identity)
         except errors.InvalidArgument:
             raise errors.AccessDenied("the certificate is revoked, expired or no longer trusted") from None
+
+
+def _role_at(mount: EngineMount, below: str) -> str:
+    """Returns the PKI role whose directory is at this place, or ""."""
+    above, _, role = below.rpartition("/")
+    return role if (mount.type, above) == ("pki", "roles") else ""
 
 
 def _client_row(value: bytes) -> tuple[str, str]:

@@ -31,6 +31,7 @@ from aspenfs.features.client_mounts.core.protocol import (
     LoginRequest,
     Notice,
 )
+from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.channel import ClientChannel
 from aspenfs.features.client_mounts.service.registry import Grant, Registry
 from aspenfs.features.client_mounts.service.session import Member, Session
@@ -61,16 +62,19 @@ class ClientServer:
         assert filesystem is not None
         assert port is not None
         self.resources, self.port, self.registry = resources, port, Registry(resources.part(AccessCore))
+        assert resources.writers is not None
+        scopes = files.scope(resources), kv.scope(resources, filesystem.fronts)
+        trees = scopes[0].tree, scopes[1].tree, secrets
         self.member = Member(
             filesystem,
             Coherence(filesystem.coherence.store),
-            files.scope(resources),
-            kv.scope(resources, filesystem.fronts),
+            *scopes,
             secrets,
             resources.part(SnapshotsTree),
             resources.clock,
             filesystem.inodes.table("exports.handles"),
             resources.has_network,
+            ChangeFeed(resources.store, filesystem.fronts, trees, resources.writers),
         )
         self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
         self._sessions: dict[bytes, Session] = {}
@@ -97,6 +101,7 @@ class ClientServer:
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
             self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
+            self._tasks.start_soon(repeat, 0, self.member.changes.round)
             await repeat(0, self._check_certificates)
 
     # --- admission ---

@@ -17,6 +17,7 @@ from aspenfs import errors, limits
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
 from aspenfs.features.client_mounts.core.protocol import ino_of
+from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
 from aspenfs.features.files.api import FilesScope
@@ -54,6 +55,7 @@ class Member(NamedTuple):
     clock: Clock
     records: dict[tuple[bytes, int], Any]
     has_locks: bool  # otherwise the member's kernel keeps its locks to itself
+    changes: ChangeFeed
 
 
 @dataclass(slots=True)
@@ -107,7 +109,8 @@ class Session:
         if self.is_admitted:  # its drafts stay visible
             self._secrets.tree.set_client(caller)
         else:
-            self._secrets = SecretsScope(member.secrets.for_client(caller), export, self.user)
+            tree = member.secrets.for_client(caller, grant.stored.owner, export.has_environment)
+            self._secrets = SecretsScope(tree, export, self.user)
         self.scopes = member.files, member.kv, self._secrets, SnapshotsScope(member.snapshots, export)
         self.is_admitted = True
 

@@ -40,8 +40,8 @@ class RemoteInode:
     """
 
     __slots__ = (
-        "attr", "attr_at_s", "birth_ns", "changed_by", "has_pages", "ino", "number", "parent", "table",
-        "ticket",
+        "attr", "attr_at_s", "birth_ns", "changed_by", "has_pages", "ino", "is_directory", "number",
+        "parent", "table", "ticket",
     )  # fmt: skip
 
     def __init__(self, table: "RemoteInodes", ino: int, ticket: bytes, parent: int = 0) -> None:
@@ -49,7 +49,7 @@ class RemoteInode:
         self.attr: Attr | None = None
         self.attr_at_s = 0.0
         self.number = self.birth_ns = self.changed_by = 0
-        self.has_pages = False
+        self.has_pages = self.is_directory = False
 
 
 class RemoteInodes:

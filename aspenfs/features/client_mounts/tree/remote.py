@@ -4,11 +4,12 @@ The link passes each answer's entries and each notice to this module at once, in
 come. So a cached attribute is never older than the last notice.
 """
 
-from collections.abc import Collection, Sequence
+import stat
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.export import Export, ExportPath
+from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
 from aspenfs.features.client_mounts.core.protocol import ITEMS_MAX, PATH_ID_BYTES, TREE_SHIFT, Notice
 from aspenfs.features.client_mounts.tree.files import RemoteFiles
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
@@ -39,6 +40,9 @@ class RemoteExport:
         self.listings: Lru[RemoteInode, Listing] = Lru(LISTED_NAMES_MAX)
         self.usage = Usage(4096, 0, 0, 0, 0)  # the last that a member has reported
         self._versions = 0
+        self.noticed: Callable[..., None] = lambda *notice: (
+            None
+        )  # for inotify; the kind None: a new connection
 
     def add(self, tree: Tree, table: RemoteInodes) -> None:
         self.tables[table.tree], self._tables_of[tree] = (tree, table), table
@@ -127,12 +131,13 @@ class RemoteExport:
             attr = Attr(inode.ino, mode, nlink, *shown, *rest)
             if call.order >= inode.changed_by:
                 inode.attr, inode.attr_at_s = attr, now_s
-            inode.birth_ns = birth_ns
+            inode.birth_ns, inode.is_directory = birth_ns, stat.S_ISDIR(mode)
             found.append((inode, attr))
         call.entries = found
 
     def notice(self, kind: int, number: int = 0, value: Any = None, *later: Any) -> None:
         """Handles a notice about inodes."""
+        self.noticed(kind, number, value, *later)
         if kind == Notice.EVERYTHING:
             self.drop_caches()
         if (found := self.tables.get(number >> TREE_SHIFT)) is None:
@@ -164,6 +169,12 @@ class RemoteExport:
             self.name_changed(inode, None)
         self.filesystem.invalidate(tree, Invalidation(inode.ino, data))
 
+    def secrets_changed(self) -> None:
+        """Drops what is cached of secrets/, so that a watcher reads the new state."""
+        tree, table = self.tables[SECRETS]
+        for inode in table.by_ino.values():
+            self._invalidate(tree, inode, data=False)
+
     def drop_caches(self) -> None:
         for _, table in self.tables.values():
             for inode in table.by_ino.values():
@@ -184,6 +195,7 @@ class RemoteExport:
         self.drop_caches()
         self.filesystem.paths.all_changed()
         self.files.resume(kept, queued)
+        self.noticed(None, 0)
 
     def synced(self, numbers: Collection[int]) -> None:
         self.files.synced(numbers)

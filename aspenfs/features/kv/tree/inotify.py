@@ -83,6 +83,9 @@ class KeyChanges(ChangeSource):
     def opening(self) -> Iterable[int]:
         return (inode.ino for inode in +self._inodes.writers)
 
+    def for_another_reader(self) -> ChangeSource:
+        return KeyChanges(self._space)
+
     def rename_key(self, entry: Entry) -> Hashable:
         return entry.content or None
 

@@ -24,7 +24,7 @@ from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.pki import owned
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.core.pki.mount import retry_on_conflict
-from aspenfs.features.secrets.core.pki.owned import SIGNED, OwnedCertificate, OwnedName
+from aspenfs.features.secrets.core.pki.owned import SIGNED, ExportOwner, OwnedCertificate, OwnedName
 from aspenfs.features.secrets.core.pki.renewal import Renewal, owned_by
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
@@ -48,6 +48,8 @@ _FILES: Final = (*_WITHOUT_KEY, "key.pem")
 
 class PkiView(EngineView):
     """Shows one PKI mount as files and directories that issue, sign and revoke certificates."""
+
+    _policy = ""
 
     def __init__(self, place: ViewContext) -> None:
         self._mount, self._engine, self._storage, self._clock, *_ = place
@@ -174,6 +176,7 @@ class PkiView(EngineView):
             expiration=data["expiration"],
             time_ns=self._clock.time_ns(),
             csr=csr,
+            policy=self._policy,
         )
         return (owned_by(self._core, who.identity, issued) if self._core else issued).packed()
 
@@ -243,6 +246,34 @@ class PkiView(EngineView):
         await self._storage.commit(
             {self._row(who, role, SIGNED + name): self._packed(who, signed, data["csr"])}
         )
+
+
+class ClientPkiView(PkiView):
+    """Shows a client the public files, and the certificates of its export, which all its clients share."""
+
+    def __init__(self, owner: ExportOwner, place: ViewContext) -> None:
+        super().__init__(place)
+        self._owner, self._policy = owner, owner.policy
+
+    def _row(self, who: Authorizer, role: str, name: str = "") -> str:
+        if not self._may_use(who, role):
+            raise who.hide(f"{self._mount}/issue/{role}")
+        return f"{ISSUED}{self._owner.number}/{role}/{name}"
+
+    def _may_use(self, who: Authorizer, role: str) -> bool:
+        is_holder = who.may(SecretsOperation.READ, self._owner.proof_path(self._mount, role))
+        return is_holder and super()._may_use(who, role)
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        if path not in PUBLIC and (not path.startswith("roles/") or path.split("/")[2:3] == [REQUESTS]):
+            raise errors.NotFound(path)
+        return await super().find(who, path)
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        match path.split("/"):
+            case ["roles", role]:
+                return partial(self._listed, self._row(who, role), [], "")
+        return fixed_names(_FILES)
 
 
 def _public(name: str, response: SecretsResponse) -> bytes:

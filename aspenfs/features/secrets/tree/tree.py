@@ -25,11 +25,13 @@ from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
+from aspenfs.features.secrets.core.pki.owned import ExportOwner
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
 from aspenfs.features.secrets.tree.inotify import SecretChanges
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
+from aspenfs.features.secrets.tree.pki import ClientPkiView
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, OpenWriters, SecretWriter, WrittenView
@@ -99,11 +101,18 @@ class SecretsTree(Tree):
         self.directories: set[int] = set()  # the inodes that were last shown as directories
         self.inotify = SecretChanges(self)
 
-    def for_client(self, client: CallerCredentials) -> "SecretsTree":
+    def for_client(
+        self, client: CallerCredentials, owner: ExportOwner | None = None, has_environment: bool = False
+    ) -> "SecretsTree":
         """Returns a tree for one client mount. It shares no inode and no open file with this one, and has
-        only KV engines, whatever is mounted at an exported path later.
+        only KV engines and the certificates of `owner`, whatever is mounted at an exported path later.
         """
-        makes = {key: make for key, make in self._makes.items() if key in (("", "kv"), ("", "kv-v1"))}
+        groups = ("", ".env") if has_environment else ("",)
+        makes = {
+            key: one for key, one in self._makes.items() if key[0] in groups and key[1] in ("kv", "kv-v1")
+        }
+        if owner is not None:
+            makes["", "pki"] = partial(ClientPkiView, owner)
         return SecretsTree(self.core, makes, self._usage, client=client)
 
     def set_client(self, client: CallerCredentials) -> None:
@@ -181,8 +190,10 @@ class SecretsTree(Tree):
         return self._routes.keep(path, (area, below), revision)
 
     def _is_taken(self, group: str) -> bool:
-        """Whether an engine is mounted at or below .env/. It keeps that name, as in release 0.3.0."""
-        known = self.core.opened().mounts.known
+        """Whether an engine is mounted at or below .env/. It keeps that name, as in release 0.3.0, but
+        not for a client with environment files, whose export does not include that engine.
+        """
+        known = () if self._client else self.core.opened().mounts.known
         return group == ".env" and any(mount.path.partition("/")[0] == group for mount in known)
 
     def _is_above_mounts(self, path: str) -> bool:

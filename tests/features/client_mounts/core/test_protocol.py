@@ -39,6 +39,9 @@ CALLS = {
     "copy": (1, 0, 2, 0, 9),
     "fsync": (1, True),
     "close_locks": (1, 1),
+    "watch": (1, INODE, 1000, True),
+    "unwatch": ((1, 2),),
+    "writers": (((1, b"x", 5),),),
     "forget": ((1, 2),),
 }
 WHOLE = [

@@ -3,6 +3,8 @@
     files/UID/ROLE/NAME           from mkdir(1), with its private key
     files/UID/ROLE/signed/NAME    from a CSR
 
+For the certificates of an export, a number above all uids stands in place of UID.
+
 A row is a JSON object. Release 0.3.0 writes its first five fields and ignores the others.
 """
 
@@ -40,6 +42,17 @@ class OwnedName(NamedTuple):
         return f"{ROWS}{self.uid}/{self.role}/{self.name}"
 
 
+class ExportOwner(NamedTuple):
+    """An export as the owner of certificates. A later export of the same name has another `number`."""
+
+    number: int
+    policy: str
+
+    def proof_path(self, mount: str, role: str) -> str:
+        """Returns the path whose `read` shows that a policy is this export's, and includes the role."""
+        return f"{mount}/{ROWS}{self.number}/{role}"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OwnedCertificate:
     """The content of a row. Certificates, key and CSR are PEM."""
@@ -56,6 +69,7 @@ class OwnedCertificate:
     user: str | None = None  # the name of the owner's account: "" without one, None from release 0.3.0
     gid: int | None = None  # of the owner's process
     is_member: bool = False  # whether the account was a member of that group
+    policy: str = ""  # of the export that owns it, in place of a user
 
     def packed(self) -> bytes:
         return json.dumps(asdict(self)).encode()

@@ -19,7 +19,7 @@ from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.secrets.core.pki import issue, tidy
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_path
-from aspenfs.features.secrets.core.pki.owned import OwnedCertificate, OwnedName, load
+from aspenfs.features.secrets.core.pki.owned import ExportOwner, OwnedCertificate, OwnedName, load
 
 FORMER_MAX: Final = 16  # valid certificates of one key, beyond which `touch` is refused: the row lists them
 _NO_GID: Final = -1  # matches no user rule
@@ -27,6 +27,8 @@ _NO_GID: Final = -1  # matches no user rule
 
 def owned_by(core: AccessCore, owner: CallerIdentity, owned: OwnedCertificate) -> OwnedCertificate:
     """Returns `owned` with the account and the group of the process that has requested it."""
+    if owned.policy:
+        return replace(owned, host=core.host())
     account = core.account(owner.uid or 0)
     user, groups = (account.name, account.groups) if account else ("", ())
     return replace(owned, host=core.host(), user=user, gid=owner.gid, is_member=str(owner.gid) in groups)
@@ -59,13 +61,19 @@ class Renewal:
         Raises AccessDenied if the owner could not issue it on this node, else InvalidArgument.
         """
         await self._check_key()
+        if self.owned.policy:
+            return await self._plan((await self._export()).subject)
         return await self._plan(await self._core.user_subject(self._name.uid, self._gid()))
 
     async def run(self) -> None:
         """Renews without a request of the owner. Raises like `check`, and Conflict if the row has changed."""
-        gid = self._gid()
-        who = await self._core.authorizer(CallerCredentials(uid=self._name.uid, gid=gid))
-        subject = await self._core.user_subject(self._name.uid, gid)  # `who` may cache old groups
+        if self.owned.policy:
+            who = await self._export()
+            subject = who.subject
+        else:
+            gid = self._gid()
+            who = await self._core.authorizer(CallerCredentials(uid=self._name.uid, gid=gid))
+            subject = await self._core.user_subject(self._name.uid, gid)  # `who` may cache old groups
         await self._renew(who, subject, self.owned, "automatic")
 
     async def run_for(self, who: Authorizer) -> None:
@@ -83,6 +91,14 @@ class Renewal:
     async def mark_revoked(self) -> None:
         row, marked = self._name.row, replace(self.owned, is_revoked=True)
         await self._mount.storage.commit({row: marked.packed()}, {row: self.revision})
+
+    async def _export(self) -> Authorizer:
+        """Returns the rights of the export that owns the certificate. Raises AccessDenied if it is gone."""
+        owner = ExportOwner(self._name.uid, self.owned.policy)
+        who = await self._core.policy_authorizer(owner.policy)
+        if not who.may(SecretsOperation.READ, owner.proof_path(self._path, self._name.role)):
+            raise errors.AccessDenied("its export is deleted, or no longer has the role")
+        return who
 
     def _gid(self) -> int:
         """Returns the owner's gid. Raises AccessDenied if the uid may be somebody else on this host."""

@@ -1,0 +1,138 @@
+"""Lists a member's recent changes for the clients that have `-o inotify`, and only while it has such clients.
+
+Each event is translated once for all of them. `watched.py` picks what one client may see.
+"""
+
+import math
+import time
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Sequence
+from itertools import chain, islice
+from typing import Final, NamedTuple, Protocol
+
+import trio
+
+from aspenfs.limits import MIB
+from aspenfs.lru import Lru
+from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.types import Event
+from aspenfs.vfs.fronts import Front, Fronts
+from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, Writers
+from aspenfs.vfs.tree import Invalidation, Tree
+
+_EVENTS_MAX: Final = 20_000  # that are kept; a client that needs older ones compares instead
+_EVENT_BYTES_MAX: Final = 32 * MIB
+_KEPT_S: Final = 120.0  # far longer than a client takes to find a new watch
+_AUTHOR_S: Final = 5.0  # for which a change counts as that of the front that has named its place
+_GATHER_S: Final = 0.02  # for the rest of a burst
+_REST: Final = 4  # after a round, in multiples of its CPU time
+_ANY_INODE: Final = range(1, 1 << 63)
+
+
+class Revision(NamedTuple):
+    """`changes` are by tree, and filled in by a round. `authors` has the front that alone has made them."""
+
+    number: int
+    events: Sequence[Event]
+    origin: object
+    at_s: float
+    weight: int
+    changes: dict[Tree, list[Change]]
+    authors: dict[Tree, Front | None]
+
+
+class Follower(Protocol):
+    async def catch_up(self) -> None: ...
+
+
+class ChangeFeed:
+    """Positions count the revisions that were listed. Those from `start` to `end` can be read."""
+
+    def __init__(self, store: Store, fronts: Fronts, trees: Sequence[Tree], writers: Writers) -> None:
+        self._store, self._fronts, self._trees, self.writers = store, fronts, trees, writers
+        self._sources = {tree: tree.inotify.for_another_reader() for tree in trees if tree.inotify}
+        self._revisions, self._weight = deque[Revision](), 0
+        self._named: Lru[tuple[Tree, int, bytes], dict[Front | None, float]] = Lru(_EVENTS_MAX)
+        self._complete_s = 0.0  # since when no revision is missing
+        self.start = self.end = 0
+        self.followers: set[Follower] = set()
+        self.changed, self.lock = trio.Event(), trio.Lock()
+
+    def follow(self, follower: Follower) -> None:
+        if not self._complete_s:
+            self._store.observe(self._observe, {one for tree in self._trees for one in tree.keyspaces})
+            self._fronts.observers.append(self._note_author)
+            self._fronts.gaps.append(self._lose_all)
+        if not self.followers:
+            self._lose_all()
+        self.followers.add(follower)
+
+    def _lose_all(self) -> None:
+        self.start = self.end = self.start + len(self._revisions) + 1
+        self._revisions, self._weight, self._complete_s = deque(), 0, time.monotonic()
+        self._named.clear()
+        self.changed.set()
+
+    def _observe(self, number: int, events: Sequence[Event], origin: object) -> None:
+        if not self.followers:
+            return
+        now_s, revisions = time.monotonic(), self._revisions
+        weight = sum(len(row.value) for event in events for row in event[1:] if row)
+        weight += len(events) * (_EVENT_BYTES_MAX // _EVENTS_MAX)
+        revisions.append(Revision(number, events, origin, now_s, weight, {}, {}))
+        self._weight += weight
+        while revisions and (self._weight > _EVENT_BYTES_MAX or revisions[0].at_s < now_s - _KEPT_S):
+            oldest = revisions.popleft()
+            self._weight -= oldest.weight
+            self._complete_s, self.start = oldest.at_s, self.start + 1
+        self.end = max(self.start, self.end)
+        self.changed.set()
+
+    def _note_author(self, tree: Tree, changed: Invalidation, by: Front | None) -> None:
+        ino, name = (changed.ino, ITSELF) if changed.parent is None else (changed.parent, changed.name)
+        if self.followers and ino is not None:
+            now_s, former = time.monotonic(), self._named.get((tree, ino, name)) or {}
+            recent = {front: at_s for front, at_s in former.items() if at_s > now_s - _AUTHOR_S}
+            self._named.keep((tree, ino, name), recent | {by: now_s})
+
+    def position(self, age_s: float) -> int | None:
+        """Returns the position of the first revision that is at most that old, or None if it is lost."""
+        if (since_s := time.monotonic() - age_s) < self._complete_s:
+            return None
+        return self.start + bisect_left(self._revisions, since_s, key=lambda one: one.at_s)
+
+    def since(self, position: int) -> list[Revision]:
+        """Returns the revisions from a position on. Those from `end` on have only their events."""
+        count = self.start + len(self._revisions) - position
+        return list(islice(reversed(self._revisions), max(0, count)))[::-1]
+
+    async def translate(self) -> None:
+        """Moves `end` behind the revisions so far. Call it with the lock."""
+        for position, revision in enumerate(self.since(self.end), self.end):
+            for tree, source in self._sources.items():
+                found = (source.changes(revision.number, event, _ANY_INODE) for event in revision.events)
+                changes = [one for one in dict.fromkeys(chain.from_iterable(found)) if one.old != one.new]
+                revision.changes[tree] = changes
+                named = (self._named.get((tree, *one[:2])) or {} for one in changes)
+                fronts = {by for one in named for by, at_s in one.items() if at_s > revision.at_s - _AUTHOR_S}
+                if len(fronts) == 1 and revision.origin is tree.origin:
+                    revision.authors[tree] = fronts.pop()
+            self.end = max(self.end, position + 1)
+            if not self.end % PAGE_NAMES:
+                await trio.lowlevel.checkpoint()
+
+    async def round(self) -> None:
+        """Waits for changes, and has each follower send its part."""
+        with trio.move_on_after(1 if self.followers else math.inf):
+            await self.changed.wait()
+        self.writers.tick()
+        if not self.changed.is_set():
+            if not self.followers:
+                self._lose_all()  # frees the memory
+            return
+        await trio.sleep(_GATHER_S)
+        self.changed, began_s = trio.Event(), time.thread_time()
+        for follower in list(self.followers):
+            await follower.catch_up()
+        await trio.sleep(min(1, _REST * (time.thread_time() - began_s)))

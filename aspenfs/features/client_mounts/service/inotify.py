@@ -1,0 +1,238 @@
+"""Reports the changes of a client's trees for inotify, from a copy of what the watched inodes show.
+
+The member keeps that copy current (`watched.py`). A stem is watched through the exported paths in it.
+"""
+
+import itertools
+import math
+import stat
+import time
+from collections.abc import AsyncIterator, Callable, Container, Hashable, Iterator, Mapping, Sequence, Set
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS, TREES, ExportPath
+from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, Notice, Watched
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.features.client_mounts.tree.remote import RemoteExport
+from aspenfs.vfs.inotify.source import ITSELF, Change, ChangeSource, Entry, Place
+
+_AGAIN_S: Final = 5.0  # between two attempts to watch what is missing or forbidden
+_NOTICES_MAX: Final = 20_000  # between two rounds; beyond that, all watched inodes are compared
+_STEM: Final = Entry(0, stat.S_IFDIR | 0o555)
+
+
+class RemoteWatches:
+    """Gives each tree of a client its `ChangeSource`, and implements `Writers`. `wake` asks for a round."""
+
+    def __init__(self, remote: RemoteExport, subtree: bytes) -> None:
+        self.remote, self.keys = remote, itertools.count(1)
+        self.subtree = [name for name in subtree.split(b"/") if name][1:]
+        self.wake: Callable[[], None] = lambda: None
+        self._sources: dict[int, RemoteChanges] = {}
+        for index, (tree, _) in remote.tables.items():
+            if index != SNAPSHOTS:
+                tree.inotify = self._sources[index] = RemoteChanges(self, index)
+        remote.noticed = self._noticed
+
+    def _noticed(self, kind: int | None, number: int, *fields: Any) -> None:
+        if kind == Notice.WATCHED:
+            self._sources[number].receive(fields)
+        for source in self._sources.values() if kind is None else ():
+            source.has_gap = True
+        if kind in (None, Notice.WATCHED, Notice.INODE):  # the last may concern a watch that is not found yet
+            self.wake()
+
+    async def call(self, name: str, *arguments: Any) -> Any:
+        self._check_member()
+        return (await self.remote.link.run_call(RemoteCall(name, arguments, check=self._check_member))).result
+
+    def _check_member(self) -> None:
+        if not self.remote.link.knows("inotify"):
+            raise errors.NotSupported("the member runs release 0.3.0, and needs an upgrade")
+
+    def warnings(self) -> list[tuple[str, str]]:
+        count = sum(len(source.too_many) for source in self._sources.values())
+        advice = "a client watches at most 8,192 inodes with 65,536 names: watch fewer, or use a member"
+        return [(f"{count} inotify watches get no events of other hosts", advice)] if count else []
+
+    def tick(self) -> None:
+        pass
+
+    async def find(self, tree: str, changed_s: Mapping[bytes, float]) -> set[bytes]:
+        return await self._sources[TREES.index(tree)].find_writers(changed_s)
+
+
+class RemoteChanges(ChangeSource):
+    """The member's watches are by place: an inode and ITSELF, or a stem and the name of an exported path."""
+
+    def __init__(self, watches: RemoteWatches, index: int) -> None:
+        self._watches, self._index, self.has_links = watches, index, index == FILES
+        self._tree, self._inodes = watches.remote.tables[index]
+        self._keys: dict[Place, int] = {}
+        self._places: dict[int, Place] = {}
+        self._shown: dict[int, dict[bytes, Entry]] = {}  # by inode, like the next one
+        self._paths: dict[int, Sequence[bytes]] = {}
+        self._due_s: dict[Place, float] = {}  # when to ask for a watch that the member lacks
+        self._hidden: set[Place] = set()
+        self._notices: list[Sequence[Any]] = []
+        self._changes: list[tuple[Sequence[Change], bool]] = []
+        self._renewed: set[int] = set()
+        self.too_many: set[Place] = set()
+        self.has_gap = True  # the member has none of the watches
+
+    def receive(self, notice: Sequence[Any]) -> None:
+        if len(self._notices) >= _NOTICES_MAX:
+            self.has_gap = True
+        else:
+            self._notices.append(notice)
+
+    async def fetch(
+        self, watched: Set[int], new: Set[int], since_s: float
+    ) -> Sequence[tuple[Sequence[Change], bool]]:
+        self._renewed.clear()
+        self._take_notices()
+        since_s = 0 if self.has_gap else since_s  # no member can tell what a new watch has missed
+        wanted = {place: reference for ino in watched for place, reference in self._references(ino)}
+        await self._remove([place for place in self._keys if place not in wanted])
+        for place, reference in wanted.items():
+            if place[0] in new:
+                await self._add(place, reference, max(0, time.monotonic() - since_s))
+            elif place not in self._keys or self._due_s.get(place, math.inf) <= time.monotonic():
+                await self._add(place, reference, 0)
+        changes, self._changes = self._changes, []
+        if self._index == SECRETS and (changes or self._renewed):
+            self._watches.remote.secrets_changed()
+        return changes
+
+    def _references(self, ino: int) -> Iterator[tuple[Place, Any]]:
+        if ino in self._inodes.stems:
+            for name, path in self._inodes.stems[ino].items():
+                if isinstance(path, ExportPath):
+                    yield (ino, name), (0, path.id)
+        elif ino in self._inodes.by_ino:
+            yield (ino, ITSELF), self._inodes.by_ino[ino]
+
+    async def _remove(self, places: Sequence[Place]) -> None:
+        had_gap, self.has_gap = self.has_gap, False
+        keys = [self._keys.pop(place) for place in places]
+        for key, place in zip(keys, places, strict=True):
+            del self._places[key]
+            self._clear(place)
+            self._paths.pop(place[0], None)
+        if had_gap:
+            self._due_s = dict.fromkeys(self._keys, 0)
+        for at in range(0, len(keys) or had_gap, ENTRIES_MAX):
+            await self._watches.call("unwatch", keys[at : at + ENTRIES_MAX])
+
+    async def _add(self, place: Place, reference: Any, age_s: float) -> None:
+        if place not in self._keys:
+            self._keys[place] = key = next(self._watches.keys)
+            self._places[key] = place
+        self._due_s[place], had_entries = 0, place[1] in self._shown.get(place[0], ())
+        try:
+            await self._watches.call("watch", self._keys[place], reference, round(age_s * 1000), not place[1])
+        except (errors.NotFound, errors.Stale, errors.AccessDenied, errors.Overloaded) as error:
+            self._clear(place)
+            self._due_s[place] = time.monotonic() + _AGAIN_S
+            if isinstance(error, errors.AccessDenied | errors.Overloaded):
+                self._hidden.add(place)
+            if isinstance(error, errors.Overloaded):
+                self.too_many.add(place)
+            if had_entries:
+                self._renewed.add(place[0])
+        self._take_notices()
+
+    def _clear(self, place: Place) -> None:
+        self._due_s.pop(place, None)
+        self._hidden.discard(place)
+        self.too_many.discard(place)
+        if place[1]:
+            self._keep(place, None)
+        else:
+            self._shown.pop(place[0], None)
+
+    def _keep(self, place: Place, entry: Entry | None) -> None:
+        if entry is not None:
+            self._shown.setdefault(place[0], {})[place[1]] = entry
+        else:
+            self._shown.get(place[0], {}).pop(place[1], None)
+
+    def _take_notices(self) -> None:
+        notices, self._notices = self._notices, []
+        for kind, first, *rest in notices:
+            if kind == Watched.CHANGED:
+                self._changes.append(([self._take_change(*one) for one in first], rest[0]))
+            elif (place := self._places.get(first)) is None:
+                continue
+            elif kind == Watched.DROPPED:
+                self._due_s[place] = 0
+            else:
+                self._paths[place[0]] = rest[0]
+                for name, fields in rest[1]:
+                    if name == ITSELF:  # it comes first
+                        self._clear(place)
+                        self._renewed.add(place[0])
+                    self._keep((place[0], name or place[1]), Entry(*fields))
+
+    def _take_change(self, key: int, name: bytes, old: Any, new: Any) -> Change:
+        ino, own_name = self._places.get(key, (0, ITSELF))
+        change = Change(ino, name or own_name, old and Entry(*old), new and Entry(*new))
+        if ino:
+            self._keep(change[:2], change.new)
+        return change
+
+    async def find_writers(self, changed_s: Mapping[bytes, float]) -> set[bytes]:
+        """As `Writers.find`. A file whose changes are still to be announced counts as open."""
+        asked: dict[bytes, tuple[int, bytes, int]] = {}
+        for shared, at_s in changed_s.items():
+            ino, name = msgpack.unpackb(shared)
+            if name in self._shown.get(ino, ()):
+                own = self._keys.get((ino, name))
+                key, name = (own, ITSELF) if own else (self._keys[ino, ITSELF], name)
+                asked[shared] = key, name, max(0, round((time.monotonic() - at_s) * 1000))
+        answers = await self._watches.call("writers", list(asked.values())) if asked else ()
+        coming: set[Any] = set()
+        for kind, first, *_ in self._notices:
+            coming.update((one[:2] for one in first) if kind == Watched.CHANGED else [first])
+        return {
+            shared
+            for (shared, place), is_open in zip(asked.items(), answers, strict=True)
+            if is_open or place[0] in coming or place[:2] in coming
+        }
+
+    # --- `ChangeSource` ---
+
+    async def entry(self, ino: int, name: bytes) -> Entry | None:
+        if (ino, ITSELF) in self._hidden:
+            raise errors.AccessDenied("the member refuses this watch")
+        stem = self._inodes.stems.get(ino)
+        if stem is not None and (name == ITSELF or isinstance(stem.get(name), int)):
+            return _STEM
+        return self._shown.get(ino, {}).get(name)
+
+    async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
+        yield [name for name in {**self._inodes.stems.get(ino, {}), **self._shown.get(ino, {})} if name]
+
+    def is_directory(self, ino: int) -> bool:
+        inode = self._inodes.by_ino.get(ino)
+        return inode is None or inode.is_directory
+
+    def path_of(self, ino: int) -> Sequence[bytes]:
+        if (self._tree, ino) == self._watches.remote.filesystem.inodes.root:
+            return self._watches.subtree
+        if (parent := self._inodes.stem_parents.get(ino)) is not None and ino in self._inodes.stems:
+            names = (name for name, below in self._inodes.stems[parent].items() if below == ino)
+            return [*self.path_of(parent), *names]
+        return self._paths.get(ino, ())
+
+    def shared_name(self, ino: int, name: bytes) -> bytes:
+        return bytes(msgpack.packb((ino, name)))
+
+    def rename_key(self, entry: Entry) -> Hashable:
+        return (entry.content if self._index == KV else entry.number) or None
+
+    def depends_on(self, ino: int, keyspaces: Container[bytes]) -> bool:
+        return ino in self._renewed

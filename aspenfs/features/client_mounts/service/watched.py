@@ -1,0 +1,246 @@
+"""The member's side of inotify on one client: sends what its watched inodes show, and then their changes.
+
+The client names each watch by a *key* of its own. Where changes do not tell the whole story, as when the
+inode is removed, moved or given another mode, the watch is *dropped*: the client asks for it again, which
+checks its rights anew, and compares. docs/dev/design/inotify.md has the design.
+"""
+
+import stat
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import SECRETS, TREES
+from aspenfs.features.client_mounts.core.protocol import NAMES_MAX, Notice, Watched
+from aspenfs.features.client_mounts.service.change_feed import ChangeFeed, Revision
+from aspenfs.features.client_mounts.service.client_cache import ClientCache, Known
+from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, differences
+from aspenfs.vfs.inotify.watches import NOWHERE
+from aspenfs.vfs.tree import Tree
+
+WATCHES_MAX: Final = 8192  # of one connection
+WATCHED_NAMES_MAX: Final = 65_536  # in all of them
+
+
+@dataclass(slots=True, eq=False)
+class _Watch:
+    """`path` is that of a directory, and `since` the position of the first revision to send. `is_behind`
+    means that `shown` includes changes which are yet to be sent.
+    """
+
+    key: int
+    known: Known
+    source: ChangeSource
+    has_names: bool
+    path: Sequence[bytes]
+    since: int
+    shown: dict[bytes, Entry]
+    is_behind: bool
+
+    @property
+    def tree(self) -> Tree:
+        return self.known.scope.tree
+
+    async def read(self, names_max: int) -> dict[bytes, Entry]:
+        if self.has_names:
+            return await self.source.read(self.known.ino, trio.lowlevel.checkpoint, names_max)
+        itself = await self.source.entry(self.known.ino, ITSELF)
+        return {ITSELF: itself} if itself else {}
+
+
+class WatchedInodes:
+    """The watches of one connection. `notify` sends a notice."""
+
+    def __init__(self, feed: ChangeFeed, cache: ClientCache, notify: Callable[[Any], None]) -> None:
+        self._feed, self._cache, self._notify = feed, cache, notify
+        self._watches: dict[int, _Watch] = {}  # by key
+        # By inode: its own watches, and in files/ its names in watched directories.
+        self._places: dict[tuple[Tree, int], set[tuple[_Watch, bytes]]] = {}
+        self._position = self._name_count = 0
+        self._lock = trio.Lock()
+
+    def close(self) -> None:
+        self._feed.followers.discard(self)
+
+    def _send(self, watch: _Watch, kind: Watched, *fields: Any) -> None:
+        self._notify((Notice.WATCHED, watch.known.path.tree, kind, *fields))
+
+    # --- calls ---
+
+    async def remove(self, keys: Iterable[int]) -> None:
+        """Ends watches. Also without any, the member keeps its changes for this client from now on."""
+        self._feed.follow(self)
+        async with self._lock:
+            for key in keys:
+                self._forget(key)
+
+    async def add(self, key: int, known: Known, age_s: float, *, has_names: bool) -> None:
+        """Sends what an inode shows, and later its changes from `age_s` ago on. Raises NotFound."""
+        if (source := known.scope.tree.inotify) is None:
+            raise errors.NotFound("a snapshot never changes")
+        self._feed.follow(self)
+        async with self._lock:
+            self._forget(key)
+            if len(self._watches) >= WATCHES_MAX:
+                raise errors.Overloaded(f"a client has at most {WATCHES_MAX} watches")
+            feed, path = self._feed, source.path_of(known.ino) if has_names else ()
+            # Before the client was given the inode, that may have been outside the export.
+            since = feed.position(age_s) and feed.position(min(age_s, time.monotonic() - known.given_s))
+            now = feed.position(0) or 0
+            is_behind = since is not None and since < now and known.path.tree != SECRETS
+            watch = _Watch(key, known, source, has_names, path, since or now, {}, is_behind)
+            shown = await watch.read(WATCHED_NAMES_MAX - self._name_count)
+            if not shown or not known.is_inside():
+                raise errors.NotFound("this inode is gone")
+            self._watches[key], self._position = watch, min(self._position or now, watch.since)
+            for name, entry in shown.items():
+                self._keep(watch, name, entry)
+            pairs = list(shown.items())
+            for at in range(0, len(pairs), NAMES_MAX):
+                self._send(watch, Watched.SHOWN, key, path, pairs[at : at + NAMES_MAX])
+            if since is None:
+                self._doubt(watch)
+            else:
+                events = chain.from_iterable(one.events for one in feed.since(since))
+                self._send_differences(watch, source.before(events, known.ino, shown))
+            feed.changed.set()
+
+    def _doubt(self, watch: _Watch) -> None:
+        """Reports everything as changed."""
+        self._send_differences(watch, {name: one._replace(content=(0,)) for name, one in watch.shown.items()})
+
+    def _send_differences(self, watch: _Watch, before: dict[bytes, Entry]) -> None:
+        found = [
+            one for one in differences(watch.key, before, watch.shown) if watch.has_names or not one.name
+        ]
+        for at in range(0, len(found), NAMES_MAX):
+            self._send(watch, Watched.CHANGED, found[at : at + NAMES_MAX], False)
+
+    async def writers(self, places: Sequence[tuple[int, bytes, int]]) -> list[bool]:
+        """Returns whether each file may be open for writing. Each has the milliseconds since its change."""
+        names, changed_s, now_s = list[tuple[int, bytes]](), dict[int, dict[bytes, float]](), time.monotonic()
+        for key, name, age_ms in places:
+            if (watch := self._watches.get(key)) is None or name not in watch.shown:
+                raise errors.Conflict("the client has yet to hear of a change")
+            names.append((tree := watch.known.path.tree, watch.source.shared_name(watch.known.ino, name)))
+            changed_s.setdefault(tree, {})[names[-1][1]] = now_s - age_ms / 1000
+        found = {tree: await self._feed.writers.find(TREES[tree], some) for tree, some in changed_s.items()}
+        return [name in found[tree] for tree, name in names]
+
+    # --- changes ---
+
+    async def catch_up(self) -> None:
+        """Sends the changes so far."""
+        feed = self._feed
+        async with self._lock:
+            async with feed.lock:
+                await feed.translate()
+            start, end, self._position = self._position, feed.end, feed.end
+            if start < feed.start or not self._watches:
+                return self._drop(list(self._watches.values()))
+            revisions = feed.since(start)[: max(0, end - start)]
+            await self._check(revisions, start)
+            for position, revision in enumerate(revisions, start):
+                for tree, changes in revision.changes.items():
+                    self._pass(tree, changes, position, is_own=revision.authors.get(tree) is self._cache)
+                if not position % PAGE_NAMES:
+                    await trio.lowlevel.checkpoint()
+        return None
+
+    async def _check(self, revisions: Sequence[Revision], start: int) -> None:
+        """Drops the watches that are no longer what they were, and compares those of secrets."""
+        keyspaces = {event.key[:2] for revision in revisions for event in revision.events}
+        moves = {
+            (tree, *change[:2]): position
+            for position, revision in enumerate(revisions, start)
+            for tree, changes in revision.changes.items()
+            for change in filter(_is_move, changes)
+        }
+        moved = {tree for tree, _, _ in moves}
+        for count, watch in enumerate(list(self._watches.values()), 1):
+            known, source = watch.known, watch.source
+            try:
+                holds = known.number in self._cache.known
+                if holds and known.path.tree == SECRETS and source.depends_on(known.ino, keyspaces):
+                    holds = await watch.read(WATCHED_NAMES_MAX) == watch.shown
+                elif holds and watch.tree in moved:
+                    holds = await source.entry(known.ino, ITSELF) is not None and known.is_inside()
+                    if holds and watch.has_names:
+                        holds = moves.get((watch.tree, known.ino, ITSELF), 0) < watch.since
+                        if (path := source.path_of(known.ino)) != watch.path:
+                            watch.path = path
+                            self._send(watch, Watched.SHOWN, watch.key, path, ())
+            except errors.AspenError:
+                holds = False
+            if not holds:
+                self._drop([watch])
+            watch.is_behind = False
+            if not count % PAGE_NAMES:
+                await trio.lowlevel.checkpoint()
+
+    def _pass(self, tree: Tree, changes: Sequence[Change], position: int, *, is_own: bool) -> None:
+        """Sends the changes of one revision that concern watches, with the other ends of their renames."""
+        seen, unseen, last = list[Change](), list[Change](), None
+        for change in changes:
+            places = [
+                (watch, change.name or name)
+                for watch, name in self._places.get((tree, change.ino), ())
+                if position >= watch.since
+                and ((watch.has_names and not name) if change.name else change.old and change.new)
+            ]
+            for last, name in places:
+                self._keep(last, name, change.new)
+                seen.append(change._replace(ino=last.key, name=name))
+            if change.name and not places:
+                unseen.append(change)
+        assert tree.inotify is not None
+        key = tree.inotify.rename_key
+        ends = {key(entry) for one in seen if one.name for entry in (one.old, one.new) if entry} - {None}
+        for change in unseen:  # their names may lie outside the export
+            for entry, pair in ((change.old, (change.old, None)), (change.new, (None, change.new))):
+                own = self._places.get((tree, entry.number), ()) if entry and tree.inotify.has_links else ()
+                moved = next((watch for watch, name in own if not name and position >= watch.since), None)
+                if entry and (moved or key(entry) in ends):
+                    last = last or moved
+                    seen.append(Change(*NOWHERE, *pair))
+        if last is not None:
+            self._send(last, Watched.CHANGED, seen, is_own)
+            if self._name_count > WATCHED_NAMES_MAX:
+                self._drop([last])
+
+    def _keep(self, watch: _Watch, name: bytes, entry: Entry | None) -> None:
+        old, is_listed = watch.shown.pop(name, None), watch.source.has_links or not name
+        self._name_count += (entry is not None) - (old is not None)
+        if old is not None and is_listed:
+            inode = watch.tree, old.number if name else watch.known.ino
+            self._places[inode].discard((watch, name))
+            if not self._places[inode]:
+                del self._places[inode]
+        if entry is not None:
+            watch.shown[name] = entry
+            if is_listed:
+                inode = watch.tree, entry.number if name else watch.known.ino
+                self._places.setdefault(inode, set()).add((watch, name))
+
+    def _forget(self, key: int) -> None:
+        if (watch := self._watches.pop(key, None)) is not None:
+            for name in list(watch.shown):
+                self._keep(watch, name, None)
+
+    def _drop(self, watches: Iterable[_Watch]) -> None:
+        for watch in watches:
+            if watch.is_behind:
+                self._doubt(watch)
+            self._forget(watch.key)
+            self._send(watch, Watched.DROPPED, watch.key)
+
+
+def _is_move(change: Change) -> bool:
+    """Whether a change may remove or move a watched inode, or change who may list it."""
+    old, new = change.old, change.new
+    return old is not None and (new is None or old.number != new.number or stat.S_ISDIR(old.mode))
