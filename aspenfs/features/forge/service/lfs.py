@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +26,7 @@ _QUEUED_CHUNKS: Final = 4  # wait for the hash, so that its thread works while a
 _BLOBS: Final = 10_000  # that one git prints: at most 10 MiB
 _TIDY_S: Final = 10  # to remove the parts of a failed upload; the maintenance removes the rest
 _SLICE_BYTES: Final = 256 * KIB  # of a listing: a regular expression holds the interpreter's lock
+_URL_KEYS: Final = r"^(lfs\.url|remote\..*\.lfsurl)$"
 
 Read = Callable[[int], Awaitable[bytes]]  # returns that many of the next bytes, or fewer at the end
 
@@ -148,6 +150,39 @@ async def lacking(repository: Repository, wanted: Iterable[Pointer]) -> list[Poi
     return sorted(found)
 
 
+async def missing_in_patch(repository: Repository, path: Path, tip: str, head: str) -> list[Pointer]:
+    """Returns the objects that the commits `tip..head` need and the repository lacks. `path` is a copy.
+
+    It is empty if the objects belong on another server. Each clone's own `lfs.url` may say so, which shows
+    only in that the repository has none of the objects of `tip`.
+    """
+    missing = await lacking(repository, await find_pointers(path, [head.encode(), f"^{tip}".encode()]))
+    if not missing or not await _is_fetched_here(repository, path, head, tip):
+        return []
+    earlier = await find_pointers(path, [f"{tip}^{{tree}}".encode()])
+    return [] if earlier and len(await lacking(repository, earlier)) == len(earlier) else missing
+
+
+async def _missing_at_checkout(repository: Repository, path: Path) -> list[Pointer]:
+    """Returns the objects for lack of which a clone cannot check out the default branch. A repository without
+    any object may keep them on another server.
+    """
+    if not repository.lfs.oids(limit=1) or not await _is_fetched_here(repository, path, "HEAD"):
+        return []
+    return await lacking(repository, await find_pointers(path, [b"HEAD^{tree}"]))
+
+
+async def _is_fetched_here(repository: Repository, path: Path, *commits: str) -> bool:
+    """Returns whether one of the commits uses Git LFS, and none names another server in `.lfsconfig`."""
+    own = re.compile(rb"/forge/%b(\.git)?(/info/lfs)?/?$" % re.escape(repository.settings.name.encode()))
+    for commit in commits:
+        read = ("config", "--no-includes", f"--blob={commit}:.lfsconfig", "--get-regexp", _URL_KEYS)
+        if not all(map(own.search, (await capture_git(path, *read)).stdout.splitlines())):
+            return False
+    search = ("grep", "--quiet", "--fixed-strings", "filter=lfs", *commits, "--", ":(glob)**/.gitattributes")
+    return not (await capture_git(path, *search)).code
+
+
 async def collect(repository: Repository, named: Collection[Pointer], now_ns: int, keep_ns: int) -> int:
     """Marks the objects that are not `named`, drops those that were marked `keep_ns` ago, and returns their
     number. `named` are the pointers among all git objects at `now_ns` or later.
@@ -165,8 +200,8 @@ async def collect(repository: Repository, named: Collection[Pointer], now_ns: in
 
 
 async def check(repository: Repository, path: Path) -> tuple[list[str], list[str]]:
-    """Reads all objects. Returns a line for each damaged one, and one for each that the refs of the copy at
-    `path` need and the repository lacks.
+    """Reads all objects. Returns lines of errors, for damaged objects and for a default branch that cannot be
+    checked out, and a warning for each object that the refs of the copy at `path` need and that is missing.
     """
     damaged = []
     async for oid, stored in repository.lfs.walk():
@@ -177,4 +212,9 @@ async def check(repository: Repository, path: Path) -> tuple[list[str], list[str
                 damaged.append(f"error: LFS object {oid}: {error}\n")
     tips = (await _git(path, "for-each-ref", "--format=%(objectname)")).split()
     missing = await lacking(repository, await find_pointers(path, tips))
+    if missing and (needed := await _missing_at_checkout(repository, path)):
+        damaged.append(
+            f"error: the default branch lacks LFS objects ({len(needed)}), so clones cannot check it out: "
+            "run `git lfs push --all origin` in a clone that has them\n"
+        )
     return damaged, [f"warning: missing LFS object {one.oid} ({one.size} bytes)\n" for one in missing]

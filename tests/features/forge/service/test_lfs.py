@@ -15,10 +15,12 @@ from aspenfs.features.forge.core.objects.pack_format import BLOB, GitObject
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.garbage_collection import DAY_NS, collect_lfs, remove_leftovers
+from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.state_machine import levels, snapshots
 from aspenfs.state_machine.types import delete
 from tests.support.forge.forges import Bytes
 from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.teams import MAIN, in_team
 
 CONTENT = bytes(range(53))
 
@@ -113,3 +115,27 @@ async def test_checks_find_damaged_content_and_a_lost_part(tmp_path: Path) -> No
     part = objects.part_key(repository.id, repository.lfs.find(pointer.oid).upload, 1)
     await repository.store.txn([], [delete(part)])
     assert faults(hosted) == [f"LFS object {pointer.oid} has lost a part"]
+
+
+TRACKED = {b".gitattributes": b"*.bin filter=lfs\n"}
+
+
+@pytest.mark.parametrize(
+    ("files", "waits", "is_error"),
+    [
+        (TRACKED, True, True),
+        (TRACKED | {b"held.bin": pointer_of(CONTENT).text}, True, True),
+        (TRACKED | {b".lfsconfig": b"[lfs]\nurl = https://h/forge/r.git/info/lfs\n"}, True, True),
+        (TRACKED | {b".lfsconfig": b"[lfs]\nurl = https://elsewhere/r\n"}, False, False),
+        (TRACKED | {b"elsewhere.bin": pointer_of(b"other").text}, False, True),
+        ({}, False, False),
+    ],
+)
+@in_team
+async def test_an_object_is_missed_unless_it_belongs_elsewhere(team, tmp_path, files, waits, is_error):
+    repository, lost, tip = team.repository, pointer_of(b"lost"), await team.commit(files=files)
+    await lfs.receive_file(repository, pointer_of(CONTENT), Bytes(CONTENT), team.forge.clock)
+    await team.push(MAIN, head := await team.commit(tip, files=files | {b"new.bin": lost.text}))
+    async with RepositoryCache(tmp_path).of(repository) as path:
+        assert await lfs.missing_in_patch(repository, path, tip, head) == [lost] * waits
+        assert bool((await lfs.check(repository, path))[0]) == is_error

@@ -26,6 +26,9 @@ from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
 from aspenfs.state_machine import levels
 
 _DELIMITER: Final = b"0001"
+# A batch has no error for one object. git-lfs takes "noop" for a successful fetch, and "download" for leave
+# to prune its own copy. After an expired action it fetches the other objects, and asks for this one again.
+_EXPIRED: Final = " expires-at=2000-01-01T00:00:00Z"
 
 
 async def transfer(session: SshSession, visitor: Visitor, repository: Repository, operation: str) -> None:
@@ -49,6 +52,7 @@ class _Transfer:
         self._session, self._repository, self._operation = session, repository, operation
         self._mark = pkt_line.FLUSH  # what has ended the last section of the request; empty within a section
         self._buffer = bytearray()
+        self._missing: set[str] = set()  # the oids of the last batch that the repository lacks
 
     async def run(self) -> None:
         await self._session.write(_lines(["version=1", "locking"]) + pkt_line.FLUSH)
@@ -121,14 +125,20 @@ class _Transfer:
         if self._operation == "upload":
             lfs.pusher(visitor, repository)
             await repository.store.require_level(levels.LFS)
+        missing = set()
         for line in await self._read_lines():
             oid, size, *_ = *line.split(" "), ""
             pointer, action = _pointer(oid, size), self._operation
-            # A batch has no error for one object, and git-lfs takes "noop" for success. get-object refuses.
-            with suppress(errors.NotFound):
+            try:
                 if not await lfs.needs_transfer(repository, action, pointer._asdict()):
                     action = "noop"
+            except errors.NotFound:
+                missing.add(oid)
+                action += _EXPIRED
             answers.append(f"{oid} {size} {action}")
+        if missing and len(missing) == len(answers) and missing <= self._missing:
+            raise lfs.missing_error(repository, min(missing))
+        self._missing = missing
         return _message(200, {"hash-algo": "sha256"}, answers)
 
     async def _send_object(self, pointer: Pointer) -> bytes:
