@@ -28,6 +28,7 @@ def _make(resources: Resources) -> ForgeTree:
     from aspenfs.access.core.identity.index import IdentityIndex
     from aspenfs.access.core.router import AccessCore
     from aspenfs.features.forge.core.repositories import Forge
+    from aspenfs.features.forge.service.connectivity import GitProver
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
     from aspenfs.features.forge.tree.principals import PrincipalResolver
@@ -41,7 +42,9 @@ def _make(resources: Resources) -> ForgeTree:
 
     host = GitHost(resources.directory / "forge")
     chunks, merger = resources.chunks, GitMerger(host, resources.clock)
-    forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
+    forge = Forge(
+        store, chunks, resources.clock, SystemEntropy(), host_name, merger, prover=GitProver(host.git)
+    )
     store.observe(forge.apply, (KEYSPACE,))
     subjects = resources.part(AccessCore).local.subject
     people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store), subjects)

@@ -7,6 +7,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.forge.core.objects.pack_format import name_of
+from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags
 from aspenfs.features.forge.service.pack_verification import index_small_pack
 from tests.features.forge.paths import Paths
@@ -63,6 +64,7 @@ async def test_libgit2_links_the_index_before_the_pack(team: Team, tmp_path: Pat
 async def tag(team: Team, name: str, target: str, kind: str, time_s: int) -> str:
     text = f"object {target}\ntype {kind}\ntag {name}\ntagger T <t@u> {time_s} +0000\n\nA tag\n"
     identity = await team.store_object(b"tag", text.encode())
+    await ProvenIds(team.repository).add([bytes.fromhex(identity)])  # release 0.3.0 took a broken tag too
     await team.push(f"refs/tags/{name}", identity)
     return identity
 

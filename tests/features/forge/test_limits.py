@@ -191,9 +191,9 @@ async def test_long_deltas_and_many_refs_let_other_tasks_run(
     hosted, size = await Hosted(tmp_path).create(), 17 << 16
     repository, base = hosted.repository, GitObject(BLOB, b"d" * (1 << 16))
     delta = entry(REF_DELTA, number(1 << 16) + number(size) + b"\x80" * 17, name_of(base))
-    commits = [commit_of(b"%d" % count)[0] for count in range(256)]
+    commits = [one for count in range(256) for one in commit_of(b"%d" % count)]
     await hosted.take(pack_of(base, delta, *commits))
-    for count, commit in enumerate(commits):
+    for count, commit in enumerate(commits[::3]):
         await hosted.point(f"b{count}", commit)
     monkeypatch.setattr(repository.chunks, "yield_to_loop", pause := AsyncMock())
     large = GitObject(BLOB, b"d" * size)

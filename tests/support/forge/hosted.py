@@ -9,6 +9,7 @@ import trio
 
 from aspenfs.features.forge.core.objects.pack_format import GitObject, name_of
 from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.garbage_collection import collect
@@ -63,6 +64,11 @@ class Hosted:
     async def push(self, branch: str, objects: list[GitObject]) -> None:
         await self.take(pack_of(*objects))
         await self.point(branch, objects[0])
+
+    async def push_unchecked(self, branch: str, objects: list[GitObject]) -> None:
+        """As release 0.3.0 did by path."""
+        await ProvenIds(self.repository).add([name_of(objects[0])])
+        await self.push(branch, objects)
 
     async def gc(self, keep_s: int | None = None, *, force: bool = False) -> int:
         return await collect(self.repository, self.host.directory, self.clock, keep_s, force=force)

@@ -22,7 +22,7 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.default_branch import DEFAULT_BRANCH
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
-from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.repository import HistoryProver, Repository
 from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
 from aspenfs.features.forge.core.tracker.waiting import WaitingIndex
 from aspenfs.features.forge.core.txn_builder import retry_of
@@ -66,7 +66,9 @@ class Forge:
         merger: Merger | None = None,
         snapshot: int = 0,
         former_names: FormerNames | None = None,
+        prover: HistoryProver | None = None,
     ) -> None:
+        self._prover = prover
         self.former_names = former_names or FormerNames(IdentityIndex(store))
         self._merger = merger
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
@@ -123,7 +125,7 @@ class Forge:
             if self.store.get(rows.SETTINGS + identity) is None:
                 raise errors.Stale("the repository was deleted")
             found = self._open[identity] = Repository(
-                self.store, self.chunks, identity, self._snapshot, self.former_names
+                self.store, self.chunks, identity, self._snapshot, self.former_names, self._prover
             )
         return found
 

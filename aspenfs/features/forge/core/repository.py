@@ -2,7 +2,7 @@
 store's changes.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Final
@@ -32,6 +32,9 @@ INDEX_BYTES_MAX: Final = 64 * MIB  # of one repository's indexes in memory, besi
 LinkFinder = Callable[
     [], Awaitable[Collection[bytes]]
 ]  # returns the ids outside an incoming pack or object that it refers to
+# Takes ids, and commits with a complete history. Returns some commits of the ids' histories if these are
+# complete too, and None if they are not or it cannot tell.
+HistoryProver = Callable[["Repository", Collection[bytes], Collection[bytes]], Awaitable[list[bytes] | None]]
 
 
 def pack_name(index: bytes) -> bytes:
@@ -49,16 +52,20 @@ class Refs:
             for key, record in store.range(self._prefix, prefix_end(self._prefix))
         )
         self.symbolic = {name for name, value in self.known.items() if value.startswith(packed.SYMBOLIC)}
+        self.values = Counter[bytes](self.known.values())
         self.version = store.revision
         self._packed: bytes | None = None
 
     def apply(self, event: Event, revision: int) -> None:
         name = event.key[len(self._prefix) :]
         self.symbolic.discard(name)
+        if (former := self.get(name)) is not None and (others := self.values.pop(former) - 1):
+            self.values[former] = others
         if event.record is None:
             self.known.pop(name, None)
         else:
             self.known[name] = event.record.value
+            self.values[event.record.value] += 1
             if event.record.value.startswith(packed.SYMBOLIC):
                 self.symbolic.add(name)
         self.version, self._packed = revision, None
@@ -92,7 +99,9 @@ class Repository:
         identity: bytes,
         snapshot: int = 0,
         former_names: FormerNames | None = None,
+        prover: HistoryProver | None = None,
     ) -> None:
+        self.prover = prover
         self.former_names = former_names or FormerNames(IdentityIndex(store))
         self.store, self.chunks, self.id = store, chunks, identity
         self.cache_key = identity, snapshot  # the revision of a snapshot, which has other objects

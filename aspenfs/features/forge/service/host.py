@@ -70,6 +70,12 @@ class GitHost:
         """
         return not pid or os.path.exists(f"/proc/{pid}")
 
+    def is_receive_pack(self, pid: int) -> bool:
+        try:
+            return Path(f"/proc/{pid}/comm").read_bytes() == b"git-receive-pac\n"  # the kernel keeps 15 bytes
+        except OSError:
+            return False
+
     def begin_index(self, pack: Any) -> Callable[[], Awaitable[bytes]]:
         index = index_small_pack(pack)
         if index is not None:

@@ -7,6 +7,7 @@ the mirror up may have no rights. No credentials are stored.
 
 import logging
 import os
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Final
@@ -17,8 +18,11 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core import remotes, rows
 from aspenfs.features.forge.core.lfs.pointers import Pointer
+from aspenfs.features.forge.core.names import OBJECT_ID, TAGS, printable_ref
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
 from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.core.refs.ancestry import is_ancestor
+from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR, pushed_since
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repositories import Forge
@@ -41,6 +45,7 @@ LIST_S: Final = 120
 LISTING_BYTES_MAX: Final = 64 * MIB
 ERROR_CHARS_MAX: Final = 500
 _BATCH: Final = 20  # refs in one transaction
+_PUSHED_HERE: Final = "was pushed here: push it to the source, or drop it with --stop and a new mirror"
 _OPTIONS: Final = (
     "fetch.unpackLimit=1", "gc.auto=0", "maintenance.auto=false", "core.hooksPath=/dev/null",
     "http.lowSpeedLimit=1", "http.lowSpeedTime=300",
@@ -59,6 +64,7 @@ class Mirror:
     changed: int = 0  # refs, by the last success
     error: str = ""  # of the last try
     has_copied_lfs: bool = False  # the objects of all earlier commits, so that only new ones need a search
+    since_ns: int = 0  # no update drops what was pushed here after that
 
 
 def find(repository: Repository) -> Mirror | None:
@@ -99,6 +105,7 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
         if record is None or (mirror := _read(record.value)).node != forge.store.node_id:
             return
         attempt = _Update(forge, host, repository, mirror)
+        mirror = replace(mirror, since_ns=attempt.since_ns)
         try:
             changed = await attempt.run()
             if attempt.not_copied:
@@ -122,6 +129,7 @@ class _Update:
         self._transfer = ("--quiet", "--prune" if mirror.prune else "--no-prune", "--", mirror.address)
         self._lfs = LfsMirror(repository, mirror.address, host.directory, _git)
         self.has_copied_lfs, self.not_copied = mirror.has_copied_lfs, ""
+        self.since_ns = mirror.since_ns or mirror.tried_ns or forge.clock.time_ns()
 
     async def run(self) -> int:
         """Fetches or pushes once, and returns the number of refs that changed."""
@@ -141,9 +149,12 @@ class _Update:
             return len(changes)
         is_due = self._differences(ours, theirs.refs) or not mirror.has_copied_lfs
         changes = self._differences(ours, await self._fetch(ours)) if is_due else []
-        refusals, former_head = [], repository.refs.get(b"HEAD")
-        for start in range(0, len(changes), _BATCH):
-            refusals += await self._change(changes[start : start + _BATCH])
+        pushed = await pushed_since(repository, [one.name for one in changes if one.old], self.since_ns)
+        kept = {one.name for one in changes if one.name in pushed and not await self._is_fast_forward(one)}
+        refusals = [f"{printable_ref(name)} {_PUSHED_HERE}" for name in sorted(kept)]
+        allowed, former_head = [one for one in changes if one.name not in kept], repository.refs.get(b"HEAD")
+        for start in range(0, len(allowed), _BATCH):
+            refusals += await self._change(allowed[start : start + _BATCH])
         head = repository.refs.get(b"HEAD")  # only now: the first branch may have moved it
         if theirs.head is not None and head != SYMBOLIC + theirs.head:
             refusals += await self._change([RefChange(b"HEAD", head, SYMBOLIC + theirs.head)])
@@ -151,6 +162,13 @@ class _Update:
         if refusals:
             raise errors.NotPermitted(f"{len(refusals)} of {count} refs did not change: {refusals[0]}")
         return count
+
+    async def _is_fast_forward(self, change: RefChange) -> bool:
+        name, old, new = change
+        if old and new and OBJECT_ID.fullmatch(old) and not name.startswith(TAGS):
+            with suppress(errors.InvalidArgument):
+                return await is_ancestor(self._repository, old, new)
+        return False
 
     def _differences(self, target: dict[bytes, bytes], source: dict[bytes, bytes]) -> list[RefChange]:
         """Returns the ref changes that make `target` equal to `source`.
@@ -208,7 +226,7 @@ class _Update:
         await trio.lowlevel.checkpoint()
         if find(self._repository) != self._mirror:
             raise errors.Stale("the mirror was changed or stopped meanwhile")
-        who = ROOT_USER._replace(host=self._forge.host())
+        who = ROOT_USER._replace(host=self._forge.host(), token=BY_MIRROR)
         try:
             await change_refs(self._repository, changes, who, self._forge.clock.time_ns())
         except (errors.ClusterError, errors.StorageError):

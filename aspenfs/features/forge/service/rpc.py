@@ -1,6 +1,7 @@
 """The control methods behind `aspen forge`: create, list, change, rename, delete, gc, fsck, mirror, token."""
 
 import os
+import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -20,6 +21,7 @@ from aspenfs.features.forge.core.named_token import NamedToken
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import lfs, mirrors
+from aspenfs.features.forge.service.connectivity import describe_broken_refs
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.garbage_collection import collect, collect_lfs, time_to_keep_ns
 from aspenfs.features.forge.service.repository_cache import run_git
@@ -109,9 +111,14 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
         async with service.host.packing, copies.of(repository, cached=False) as path:
             code, said = await run_git(path, "fsck", "--full", "--no-dangling", "--no-progress", *strict)
             damaged, missing = ([], []) if code else await lfs.check(repository, path)
+            if code:
+                name, mountpoint = repository.settings.name, service.resources.status()["mountpoint"]
+                damaged = await describe_broken_refs(
+                    path, name, shlex.quote(f"{mountpoint}/forge/{name}.git")
+                )
         return {
             "clean": not code and not damaged,
-            "said": "".join((said, *damaged, *missing))[:FSCK_CHARS_MAX],
+            "said": "".join((*damaged, said, *missing))[:FSCK_CHARS_MAX],
         }
 
     async def ssh(call: Call) -> Mapping[str, Any]:
@@ -182,6 +189,8 @@ async def _set_mirror(service: ForgeService, call: Call) -> Repository:
     mirror = mirrors.find(repository)
     if address:
         kept = {"every_s": mirror.every_s, "prune": mirror.prune} if mirror else {}
+        if mirror and (mirror.address, mirror.push) == (address, False):
+            kept["since_ns"] = mirror.since_ns or mirror.tried_ns
         mirror, settings = mirrors.Mirror(address, forge.store.node_id), kept | settings
     if mirror is None:
         raise errors.InvalidArgument(f"{name} is no mirror: a path or URL makes it one")

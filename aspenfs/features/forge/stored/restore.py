@@ -14,6 +14,7 @@ from aspenfs.features.forge.core.branch_protection import rules_of
 from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, SUFFIX, TAGS, check_ref, check_repository
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
+from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -227,7 +228,9 @@ class RepositoriesRestore:
         """
         host, began_ns, missing = self._host, self._forge.clock.time_ns(), list[bytes]()
         for value in values:
-            if await live.find(bytes.fromhex(value.decode())) is None:
+            try:
+                await check_complete(live, [value])
+            except errors.InvalidArgument:
                 missing.append(value + b"\n")
             await live.chunks.yield_to_loop()
         if not missing:

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core.audit import record_read
+from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -70,6 +71,8 @@ class MountedRepository:
         self.fresh, self.owner, self.local = fresh, owner, local
         # The changes that the update hook has accepted, by uid, push and ref.
         self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
+        # What each push that runs the update hook has deleted so far, by uid and pid.
+        self.push_deletions: dict[tuple[int, int], list[RefChange]] = {}
         # The names of stored packs, by a library's name for them.
         self.pack_names = Lru[Hashable, bytes].of_bytes(PACK_NAMES_BYTES_MAX)
         self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
@@ -107,6 +110,13 @@ class MountedRepository:
     def ref_below(self, path: bytes) -> bool:
         return next(self.repository.refs.below(path + b"/"), None) is not None
 
+    def hides_patches(self, caller: Caller | None) -> bool:
+        """Returns whether the caller serves a push, and so is not to see the refs of patches.
+
+        `git push --mirror` would delete refs that it sees, and git rejects those that `hideRefs` hides.
+        """
+        return caller is not None and self.ref_below(PATCHES[:-1]) and self.host.is_receive_pack(caller.pid)
+
     def has_loose(self, first: bytes) -> bool:
         """Returns whether the id of a loose object begins with this byte.
 
@@ -120,3 +130,5 @@ class MountedRepository:
     def drop_abandoned(self) -> None:
         """Removes the host-local files of processes that have exited."""
         self.local.drop_abandoned(self.host.is_alive, self.forge.clock.time_ns())
+        for push in [push for push in self.push_deletions if not self.host.is_alive(push[1])]:
+            del self.push_deletions[push]

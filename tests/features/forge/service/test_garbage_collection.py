@@ -205,7 +205,7 @@ async def test_a_turn_merges_small_packs_only_and_goes_on_after_a_broken_reposit
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     hosted = await Hosted(tmp_path).create("broken")
-    await hosted.push("main", MAIN)  # without its parent
+    await hosted.push_unchecked("main", MAIN)  # without its parent
     hosted.wait(8)
     await hosted.create("busy")
     await hosted.push("main", OLDER + MAIN + FIRST)

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.merge import GitMerger
 from tests.support.forge.gits import git
@@ -75,7 +76,8 @@ async def test_a_patch_with_a_hole_in_its_history_is_not_merged(tmp_path: Path, 
     team = await Team(GitMerger(GitHost(tmp_path / "forge"), FakeClock())).start()
     people = "author A <a@b> 1 +0000\ncommitter A <a@b> 1 +0000\n"
     hole = await team.store_object(b"commit", f"tree {'1' * 40}\nparent {team.first}\n{people}\n".encode())
-    await team.push(FOR_MAIN, await team.commit(hole))
+    await ProvenIds(team.repository).add([bytes.fromhex(head := await team.commit(hole))])  # as 0.3.0 assumed
+    await team.push(FOR_MAIN, head)
     if has_moved:
         await team.push(MAIN, await team.commit(team.first))
     with pytest.raises(errors.InvalidArgument, match="lacks objects"):

@@ -9,11 +9,16 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.forge.core import remotes
+from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
+from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR
+from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.git_process import capture_git
 from aspenfs.features.forge.service.mirrors import Mirror
 from tests.support.forge.gits import commit, git, make
 from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.packs import commit_of, hex_of
+from tests.support.forge.teams import FOR_MAIN, MAIN, Team, in_team
 
 
 @pytest.fixture(autouse=True)
@@ -139,7 +144,8 @@ async def test_a_slow_transfer_does_not_build_on_what_gc_has_dropped_meanwhile(
 
     async def slow(path: Path, *arguments: str, **options: Any) -> bytes:
         if arguments[0] == "fetch":
-            await hosted.point("main", None)
+            gone = RefChange(b"refs/heads/main", hosted.repository.refs.get(b"refs/heads/main"), None)
+            await change_refs(hosted.repository, [gone], ROOT_USER._replace(token=BY_MIRROR), hosted.now_ns())
             await hosted.gc(0, force=True)
             hosted.wait(0.1)
         return await run_git(path, *arguments, **options)
@@ -176,4 +182,36 @@ async def test_refs_are_not_tried_one_by_one_without_a_majority(
     monkeypatch.setattr(mirrors, "change_refs", change := Mock(side_effect=errors.NoQuorum("cut off")))
     assert "cut off" in (await update(await Hosted(tmp_path).create(), source)).error
     assert change.call_count == 1
+    caplog.clear()
+
+
+@in_team
+async def test_a_mirror_refuses_what_its_update_would_undo(team: Team) -> None:
+    new = await team.commit(team.first)
+    team.store.overtaking = lambda: mirrors.save(team.repository, Mirror("/source", 1))
+    for ref, value in ((MAIN, new), (MAIN, ""), ("refs/tags/v1", new)):
+        with pytest.raises(errors.NotPermitted, match="r is a mirror"):
+            await team.push(ref, value)
+    await team.push(FOR_MAIN, new)
+    await mirrors.save(team.repository, Mirror("/target", 1, push=True))
+    await team.push(MAIN, new)
+
+
+@in_trio
+async def test_an_update_keeps_a_push_that_was_accepted(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    hosted, source, ours = await Hosted(tmp_path).create(), make(tmp_path / "source"), commit_of(b"ours")
+    repository = hosted.repository
+    git(source, "checkout", "-b", "rewritten")
+    await update(hosted, source, prune=False)
+    for branch in ("main", "own"):
+        await hosted.push(branch, ours)
+    for prune, count in ((False, "1 of 2"), (True, "2 of 3")):
+        hosted.wait(1)
+        git(source, "commit", "--amend", "-m", count)
+        await mirrors.save(repository, replace(mirrors.find(repository), prune=prune))
+        await mirrors.update(hosted.forge, hosted.host, repository)
+        assert f"{count} refs did not change: {MAIN} was pushed here" in mirrors.find(repository).error
+        assert repository.refs.values[hex_of(ours[0])] == 2
     caplog.clear()

@@ -108,6 +108,7 @@ async def test_a_lost_lock_stays_taken_and_a_closed_one_can_be_committed(team: T
         at.write(lock, b"x"),
         at.fs.getattr(at.fs.handles[lock].inode),
         at.rename(LOCK, f"r.git/{MAIN}"),
+        at.rename("r.git/refs/heads/a/b.lock", "r.git/refs/heads/a/b"),  # its deletions are lost
         at.rename("r.git/packed-refs.new", "r.git/packed-refs"),
         at.rename("r.git/objects/incoming-a/tmp_obj_a", "r.git/objects/tmp_obj_a"),
     ):
@@ -116,6 +117,7 @@ async def test_a_lost_lock_stays_taken_and_a_closed_one_can_be_committed(team: T
     with pytest.raises(errors.AlreadyExists):
         await at.create(LOCK, b"")
     assert MAIN.encode() in await at.read(await at.open("r.git/packed-refs"))
+    await at.fs.unlink(*await at.entry("r.git/packed-refs.lock"), CALLER)
     await at.rename("r.git/refs/heads/a/b.lock", "r.git/refs/heads/a/b")
     assert (team.ref(MAIN), team.ref("refs/heads/a/b")) == (team.first, new)
     await at.fs.unlink(*await at.entry(LOCK), CALLER)
@@ -143,3 +145,14 @@ async def test_the_rest_of_an_edit_is_not_stored(team: Team, tmp_path: Path) -> 
     await at.write(await at.open(draft, os.O_WRONLY | os.O_TRUNC), b"whole")
     await at.rename(draft, body)
     assert team.tracker.body(1) == "whole"
+
+
+@in_team
+async def test_a_transaction_is_not_committed_again_by_the_successor(team: Team, tmp_path: Path) -> None:
+    at, refs = await mounted(team, tmp_path), ["r.git/refs/tags/a", "r.git/refs/tags/b"]
+    for ref in refs:
+        await at.fs.release(await at.create(f"{ref}.lock", team.first.encode()))
+    for ref in refs:
+        await at.rename(f"{ref}.lock", ref)
+        assert team.ref("refs/tags/b") == team.first
+        at.crash()

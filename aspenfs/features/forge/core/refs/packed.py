@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.names import check_ref
+from aspenfs.features.forge.core.names import PATCHES, check_ref
 
 # Without `peeled`: git looks at tags itself. `sorted` lets it search in place.
 HEADER: Final = b"# pack-refs with: sorted \n"
@@ -30,6 +30,14 @@ def render(refs: Iterable[tuple[bytes, bytes]], peeled: Mapping[bytes, bytes] | 
             if not value.startswith(SYMBOLIC) and name != b"HEAD"
         ]
     )
+
+
+def without_patches(content: bytes) -> bytes:
+    """Returns rendered packed-refs without the refs of patches, which are adjacent and name no tags."""
+    first, last = content.find(b" " + PATCHES), content.rfind(b" " + PATCHES)
+    if first < 0:
+        return content
+    return content[: content.rindex(b"\n", 0, first)] + content[content.index(b"\n", last) :]
 
 
 def parse(content: bytes) -> dict[bytes, bytes]:

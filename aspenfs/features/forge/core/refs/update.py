@@ -2,7 +2,7 @@
 
 The same transaction compares everything that the update relies on: the old value of each ref, that the new
 object is stored, that no ref name is a directory prefix of another, and the settings, reviews and check
-results that allowed the update.
+results that allowed the update. Before it, `connectivity.py` proves that the new histories are complete.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -24,6 +24,8 @@ from aspenfs.features.forge.core.policy import RefRule, change_settings, pack_se
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import default_branch, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
+from aspenfs.features.forge.core.refs.connectivity import check_complete
+from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR, check_not_mirrored
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.closing import CLOSING_OPERATIONS, find_closed, plan_closed
@@ -55,7 +57,7 @@ from aspenfs.state_machine.types import (
     range_empty,
 )
 
-__all__ = ["CHANGES_MAX", "RefChange", "RefUpdateResult", "change_refs", "check_refs"]
+__all__ = ["CHANGES_MAX", "RefChange", "RefUpdateResult", "change_refs", "check_refs", "is_kept_patch_ref"]
 
 CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
 SYMBOLIC_REFS_MAX: Final = 200  # each change under a policy with rules follows all of them
@@ -84,6 +86,7 @@ async def change_refs(
     source: str = "",
     settings: Mapping[str, Any] | None = None,
     confirm: Callable[[], Awaitable[Principal]] | None = None,
+    verified: Mapping[bytes, bytes | None] = {},
 ) -> RefUpdateResult:
     """Updates all of the given refs or none. Returns once the store has accepted the transaction
     (`Store.txn`).
@@ -92,10 +95,11 @@ async def change_refs(
     from whose head it made the new commit. With `closes`, commits that are merged or reach the default branch
     close the issues that they name; copies of a history, such as mirrors, leave it out. `source` is as for
     `PatchPush`. `confirm` identifies the user anew before the commit, and raises if its access has ended.
-    An admin's `settings` for `change_settings` are part of the transaction.
+    An admin's `settings` for `change_settings` are part of the transaction, and so is the condition that the
+    `verified` refs have these values.
 
     Raises Stale if a ref's value is not `old`, NotPermitted if the policy forbids the update, InvalidArgument
-    for an invalid name or a missing object, AlreadyExists if a name conflicts with another ref, and
+    for an invalid name or an incomplete history, AlreadyExists if a name conflicts with another ref, and
     TxnTooLarge if the update does not fit one transaction.
     """
     after = _values_after(changes)
@@ -108,6 +112,7 @@ async def change_refs(
     with recorded_push(repository.settings.name, who, changes, act="git.merge" if merging else "git.push"):
         while retry.attempt():
             attempt = _Attempt(repository, who, now_ns, after)
+            attempt.verify(verified)
             plan = await attempt.plan(
                 changes, proposals, merging, follows=True, closes=closes, settings=settings
             )
@@ -146,6 +151,15 @@ async def check_refs(
         await attempt.plan(changes, proposals, None)
 
 
+def is_kept_patch_ref(repository: Repository, change: RefChange) -> bool:
+    """Returns whether the change sets a patch's ref to its current value.
+
+    Patch refs are not advertised, so `git push --mirror` sends all of them back.
+    """
+    name, _, new = change
+    return name.startswith(PATCHES) and new is not None and new == repository.refs.get(name)
+
+
 def _values_after(changes: Sequence[RefChange]) -> dict[bytes, bytes | None]:
     if len(changes) > CHANGES_MAX:
         raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
@@ -164,6 +178,7 @@ class _Attempt:
         self._repository, self._who, self._now_ns, self._after = repository, who, now_ns, after
         self._settings, self._plan = repository.settings, TxnBuilder([repository.same_settings()])
         self._settings.check_exists()
+        self._plan.compares.append(unchanged(repository.store, rows.MIRROR + repository.id))
         self._issues = IssueStore(repository)
         self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
         self._refs_same: list[Compare] = []
@@ -172,6 +187,18 @@ class _Attempt:
         self.with_patches: list[RefChange] = []  # of branches that have open patches
         self.closed: list[int] = []
         self.closing: dict[int, str] = {}  # issues for which the transaction has no room, with their commits
+
+    def verify(self, values: Mapping[bytes, bytes | None]) -> None:
+        for name in values.keys() - self._after.keys():
+            self._expect(name, values[name])
+
+    def _expect(self, name: bytes, old: bytes | None) -> None:
+        """Makes the transaction compare the ref with `old`. Raises Stale if it has another value already."""
+        found, key = self._repository.refs.get(name), rows.REF + self._repository.id + name
+        if found != old:
+            now, expected = (printable_ref(value or b"absent") for value in (found, old))
+            raise errors.Stale(f"{self._settings.name}: {printable_ref(name)} is {now}, not {expected}")
+        self._refs_same.append(absent(key) if old is None else compare_value(key, EQUAL, old))
 
     async def plan(
         self,
@@ -190,6 +217,7 @@ class _Attempt:
                 await self._propose(change, proposals[change.name])
             else:
                 await self._change(change, merging)
+        await check_complete(self._repository, (one.new for one in changes), (one.old for one in changes))
         branches = [
             one for one in changes if one.name.startswith(HEADS) and OBJECT_ID.fullmatch(one.new or b"")
         ]
@@ -250,18 +278,17 @@ class _Attempt:
 
     async def _change(self, change: RefChange, merging: TrackerItem | None) -> None:
         repository, settings, (name, old, new) = self._repository, self._settings, change
+        if is_kept_patch_ref(repository, change):
+            return
         rules = rules_of(repository, settings, name)
         settings.check_change(name, self._who, rules)
         if name.startswith(PATCHES):
             self._check_patch_ref(change)
-        found = repository.refs.get(name)
-        if found != old:
-            values = [printable_ref(value or b"absent") for value in (found, old)]
-            raise errors.Stale(f"{settings.name}: {printable_ref(name)} is {values[0]}, not {values[1]}")
-        key = rows.REF + repository.id + name
-        self._refs_same.append(absent(key) if old is None else compare_value(key, EQUAL, old))
+        self._expect(name, old)
         if old == new and merging is None:
             return
+        if self._who.token != BY_MIRROR:
+            check_not_mirrored(repository, name)
         await self._check_value(change)
         if old is None:
             self._refs_same += _name_conflict_compares(repository, name, self._after)

@@ -19,7 +19,9 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.objects import LfsObject, LfsReader
+from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.objects.storage import StoredBytes
+from aspenfs.features.forge.core.refs.packed import without_patches
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
@@ -31,6 +33,7 @@ from aspenfs.features.forge.tree.bare.layout import (
     NEVER,
     PACK_FILE,
     TOP,
+    UNHIDE_PATCHES,
     VERDICT,
 )
 from aspenfs.features.forge.tree.bare.local_files import LocalDirectory, LocalFile, OpenLocalFile
@@ -217,7 +220,7 @@ class BareDirectory(BareNode):
         ):
             await area.fresh()
             area.note_refs()
-            return await self._packed(caller) if path == b"packed-refs" else self._ref(path)
+            return await self._packed(caller) if path == b"packed-refs" else self._ref(path, caller)
         if path in LASTING_DIRECTORIES or LFS_DIRECTORY.fullmatch(path):
             return BareDirectory(area, path)
         if matched := LFS_FILE.fullmatch(path):
@@ -227,7 +230,8 @@ class BareDirectory(BareNode):
         if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
             raise NeverThere(path)
         if path == b"config":
-            return FixedContentFile(area, (path, CONFIG), CONFIG, LASTING)
+            text = CONFIG + UNHIDE_PATCHES * area.hides_patches(caller)
+            return FixedContentFile(area, (path, text), text)
         if path == b"description":
             text = area.repository.settings.description.encode() + b"\n"
             return FixedContentFile(area, (path, text), text)
@@ -242,6 +246,8 @@ class BareDirectory(BareNode):
         lock = self.area.local.file(b"packed-refs.lock")
         is_locker = lock is not None and caller is not None and caller.pid and lock.pid == caller.pid
         found = (lock.packed if lock and is_locker else None) or await packed_refs(self.area.repository)
+        if not is_locker and self.area.hides_patches(caller):
+            return FixedContentFile(self.area, (PATCHES, found.digest), without_patches(found.content))
         return FixedContentFile(self.area, (b"packed-refs", found.digest), found.content)
 
     async def _lfs_object(self, path: bytes, oid: str, caller: Caller | None) -> ForgeNode:
@@ -263,10 +269,10 @@ class BareDirectory(BareNode):
             return [oid.encode() for oid in objects.oids(start)]
         return [b"%02x" % byte for byte in range(256) if objects.oids(f"{start}{byte:02x}", limit=1)]
 
-    def _ref(self, path: bytes) -> ForgeNode:
+    def _ref(self, path: bytes, caller: Caller | None) -> ForgeNode:
         area = self.area
         value = area.repository.refs.get(path)
-        if value is not None:
+        if value is not None and not (path.startswith(PATCHES) and area.hides_patches(caller)):
             return FixedContentFile(area, (path, value), value + b"\n")
         if path in area.local.made or area.ref_below(path):
             return BareDirectory(area, path)

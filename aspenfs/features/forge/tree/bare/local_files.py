@@ -56,6 +56,9 @@ class ForgeHost(Protocol):
     def is_alive(self, pid: int) -> bool:
         """Returns whether the process still exists; True if that cannot be determined."""
 
+    def is_receive_pack(self, pid: int) -> bool:
+        """Returns whether the process is git-receive-pack; False if that cannot be determined."""
+
     def begin_index(self, pack: Spool) -> Callable[[], Awaitable[bytes]]:
         """Starts verifying a pack. Returns an async function that waits for the result and returns the pack's
         index.

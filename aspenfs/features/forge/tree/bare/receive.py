@@ -10,21 +10,18 @@ import hashlib
 import logging
 import os
 import re
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import by_process
 from aspenfs.features.forge.core.audit import recorded_push
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import check_ref
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
-from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref
 from aspenfs.features.forge.core.refs.tags import packed_refs
-from aspenfs.features.forge.core.refs.update import CHANGES_MAX, RefChange, change_refs, check_refs
-from aspenfs.features.forge.core.remotes import IMPORT_LOCK
+from aspenfs.features.forge.core.refs.update import RefChange
 from aspenfs.features.forge.core.repository import pack_name
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
@@ -43,12 +40,12 @@ from aspenfs.features.forge.tree.bare.local_files import (
     LocalEntry,
     LocalFile,
 )
+from aspenfs.features.forge.tree.bare.transaction import NEW_PACKED, RefTransaction, is_ref_lock
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
 from aspenfs.vfs.tree import Caller
 
 log = logging.getLogger(__name__)
 
-PACKED_REFS_BYTES_MAX: Final = 256 << 20
 _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
 # Locks and temporary files, which stay on this host.
 _HOST_LOCAL: Final = re.compile(
@@ -83,6 +80,9 @@ class GitWriteHandler:
     def _check_own(self, local: LocalEntry) -> None:
         if self._user.uid not in (0, local.uid):
             raise errors.NotPermitted("the file is another user's")
+
+    def _transaction(self) -> RefTransaction:
+        return RefTransaction(self.area, self._who, self._pid)
 
     # --- making ---
 
@@ -134,26 +134,21 @@ class GitWriteHandler:
     def check_of(self, path: bytes, file: LocalFile) -> Callable[[], Awaitable[None]] | None:
         """Returns the check for the close(2) of a new file, if the file joins a transaction of several refs.
 
-        Git writes and closes all files of a transaction before it renames the first one, and reports all refs
-        as rejected if any step fails. So a refusal has to come at close(2). The first ref that git writes is
-        also the first that it renames, and needs no check.
+        That lets the `prepare` step of the transaction fail, and checks each ref against the earlier ones.
 
         An LFS object is stored at close(2), because its rename would hold a lock of the whole mount."""
         if matched := LFS_TEMPORARY.fullmatch(path):
             return partial(self._take_closed_lfs, path, file, matched[1])
-        if path != b"packed-refs.new" and not _is_ref_lock(path):
+        if path != NEW_PACKED and not is_ref_lock(path):
             return None
-        has_others = any(_is_ref_lock(other) and one.size for other, one in self.local.files_of(self._pid))
+        has_others = any(is_ref_lock(other) and one.size for other, one in self.local.files_of(self._pid))
         return partial(self._check_closed, path, file) if has_others else None
 
     async def _check_closed(self, path: bytes, file: LocalFile) -> None:
         if not file.size or self.local.get(path) is not file:
             return
         with self._logging_refusal(path):
-            if _is_ref_lock(path):
-                await self._check([_change_of(path.removesuffix(b".lock"), file)])
-            else:
-                await self._check(self._changes_of_packed(file))
+            await self._transaction().check(path, file)
 
     def make_directory(self, path: bytes) -> None:
         area = self.area
@@ -186,7 +181,9 @@ class GitWriteHandler:
             self.local.drop(path)
         elif path in area.repository.refs.symbolic and (lock := self.local.file(path + b".lock")) is not None:
             lock.check_kept()
-            await self._change([RefChange(path, lock.base, None)])  # these are in no packed-refs
+            await self._transaction().change(
+                [RefChange(path, lock.base, None)]
+            )  # these are in no packed-refs
 
     def remove_directory(self, path: bytes) -> None:
         if isinstance(self.local.get(path), LocalDirectory):
@@ -250,10 +247,10 @@ class GitWriteHandler:
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
             if self.local.get(new_path + b".lock") is not file:
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
-            await self._change([_change_of(new_path, file)])
+            await self._transaction().commit(new_path + b".lock", file)
             return True
         if new_path == b"packed-refs":
-            await self._replace_packed(file)
+            await self._transaction().commit(NEW_PACKED, file)
             return True
         if new_path == b"config":  # `git branch -m` and `-d` write it again as it was
             if file.spool.read(0, len(CONFIG) + 1) != CONFIG:
@@ -285,54 +282,6 @@ class GitWriteHandler:
         if pack is None or pack[1] != b"objects/pack/":
             raise errors.NotPermitted(f"{new_path.decode(errors='replace')}: git has no such file")
         return await self._take_index(file, new_path, pack[2])
-
-    # --- refs ---
-
-    async def _change(self, changes: Sequence[RefChange]) -> None:
-        area, lock = self.area, self.local.file(IMPORT_LOCK.encode())
-        is_import = lock is not None and lock.uid == self._user.uid and area.host.is_alive(lock.pid)
-        who = self._who._replace(subject=by_process(self._who.subject, self._pid))
-        await change_refs(area.repository, changes, who, area.forge.clock.time_ns(), closes=not is_import)
-
-    async def _check(self, changes: Sequence[RefChange]) -> None:
-        for start in range(0, len(changes), CHANGES_MAX):
-            some = changes[start : start + CHANGES_MAX]
-            now_ns = self.area.forge.clock.time_ns()
-            await check_refs(self.area.repository, some, self._who, now_ns, self._pending)
-
-    def _pending(self, name: bytes) -> RefChange | None:
-        lock = self.local.file(name + b".lock")
-        return _change_of(name, lock) if lock is not None and lock.pid == self._pid and lock.size else None
-
-    async def _replace_packed(self, file: LocalFile) -> None:
-        changes = self._changes_of_packed(file)
-        await self._check(changes[CHANGES_MAX:])  # a later transaction must not be the first to refuse
-        for start in range(0, len(changes), CHANGES_MAX):
-            await self._change(changes[start : start + CHANGES_MAX])
-
-    def _changes_of_packed(self, file: LocalFile) -> list[RefChange]:
-        """Returns the ref changes between a new packed-refs file and the refs at the time when it
-        was locked.
-        """
-        lock = self.local.file(b"packed-refs.lock")
-        if lock is None or lock.pid != file.pid:
-            raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
-        lock.check_kept()
-        locked, wanted = (
-            dict(lock.packed.refs if lock.packed else ()),
-            parse(file.content(PACKED_REFS_BYTES_MAX)),
-        )
-        changes = []
-        for name in sorted(locked.keys() | wanted.keys()):
-            old, new = locked.get(name), wanted.get(name)
-            if old == new or name == b"HEAD" or (old is not None and old.startswith(SYMBOLIC)):
-                continue
-            own = self.local.file(name + b".lock")
-            if own is not None and own.pid == file.pid:
-                own.check_kept()
-                old = own.base  # what git has compared
-            changes.append(RefChange(name, old, new))
-        return changes
 
     # --- objects ---
 
@@ -391,14 +340,6 @@ class GitWriteHandler:
         if is_alias and stored in area.repository.packs:
             area.pack_names.keep(given, stored, len(stored))
         return not is_alias or stored in area.repository.packs
-
-
-def _is_ref_lock(path: bytes) -> bool:
-    return path.startswith((b"refs/", b"HEAD")) and path.endswith(b".lock")
-
-
-def _change_of(name: bytes, lock: LocalFile) -> RefChange:
-    return RefChange(name, lock.base, read_ref(lock.content(REF_FILE_BYTES_MAX)))
 
 
 def _name_by_objects(index: bytes) -> bytes:

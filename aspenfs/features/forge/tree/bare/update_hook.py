@@ -55,6 +55,8 @@ class OpenUpdateHookFile(OpenFile):
         change = RefChange(name, repository.refs.get(name), new)  # git compares the old value under its lock
         accepted, uid, now_ns = self._area.accepted, self._who.uid, self._area.forge.clock.time_ns()
         await check_refs(repository, [change], self._who, now_ns, lambda ref: accepted.get((uid, push, ref)))
+        if new is None and push.isdigit() and int(push) and self._area.host.is_alive(int(push)):
+            self._area.push_deletions.setdefault((uid, int(push)), [])
         if name.startswith(HEADS):
             accepted.keep((uid, push, name), change, len(name))
 

@@ -21,8 +21,10 @@ from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref
 from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, check_repository, printable_ref
 from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
 from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.connectivity import ProvenIds, ids_of
+from aspenfs.features.forge.core.refs.mirrored import check_not_mirrored
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
-from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs
+from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs, is_kept_patch_ref
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import PatchPushResult
 from aspenfs.features.forge.core.tracker.patch_push import OPTIONS, is_patch_option
@@ -305,27 +307,22 @@ class _Push:
         again.
         """
         changes = self._undecided()
-        if self._has(b"atomic") and sum(not self._is_kept_patch_ref(one) for one in changes) > CHANGES_MAX:
+        if (
+            self._has(b"atomic")
+            and sum(not is_kept_patch_ref(self._repository, one) for one in changes) > CHANGES_MAX
+        ):
             raise errors.TxnTooLarge(f"--atomic takes {CHANGES_MAX} refs at most: push fewer, or without it")
         for change in changes:
             try:
                 with recorded_push(self._repository.settings.name, self._who, [change], if_failed=True):
                     self._check(change)
-                if self._is_kept_patch_ref(change):
+                if is_kept_patch_ref(self._repository, change):
                     self._results[change.name] = ""
             except errors.AspenError as error:
                 self._refuse([change], error)
             await self._repository.chunks.yield_to_loop()
         if any(self._results.values()) and self._has(b"atomic"):
             raise errors.NotPermitted("another ref of this atomic push was refused")
-
-    def _is_kept_patch_ref(self, change: RefChange) -> bool:
-        """Returns whether the change sets a patch's ref to its current value.
-
-        Patch refs are not advertised, so `git push --mirror` sends all of them back.
-        """
-        name, _, new = change
-        return name.startswith(PATCHES) and new is not None and new == self._repository.refs.get(name)
 
     def _check(self, change: RefChange) -> None:
         repository, name = self._repository, check_ref(change.name)
@@ -335,12 +332,14 @@ class _Push:
             )
         if name.startswith(FOR):
             self._visitor.author(repository)
-        elif not self._is_kept_patch_ref(change):
+        elif not is_kept_patch_ref(self._repository, change):
             settings = repository.settings
             settings.check_change(name, self._who, rules_of(repository, settings, name))
+            check_not_mirrored(repository, name)
 
     async def _take_objects(self, tips: set[bytes]) -> None:
         host, copied_ns = self._service.host, self._service.forge.clock.time_ns()
+        proven = ProvenIds(self._repository)
         async with host.git.of(self._repository) as copy:
             quarantine = PushQuarantine(copy)
             async with self._visitor.lasting(self._repository, pushes=True):
@@ -351,6 +350,7 @@ class _Push:
             if pack is not None:
                 await self._visitor.confirm(self._repository, pushes=True)
                 await host.take_pack(self._repository, pack, copied_ns)
+        await proven.add(ids_of(tips))
 
     async def _confirm(self) -> Principal:
         if self._visitor.again:

@@ -1,0 +1,66 @@
+"""Checks with git that histories are complete: long new ones for the admission, and all refs for fsck."""
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import printable_ref
+from aspenfs.features.forge.core.refs import packed
+from aspenfs.features.forge.core.refs.connectivity import PROVEN_MAX
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.git_process import ConcurrencyLimit, capture_git
+from aspenfs.features.forge.service.repository_cache import RepositoryCache
+
+PROOFS_MAX: Final = 2  # at once, on one host
+BROKEN_REFS_MAX: Final = 20  # that fsck names; each takes several walks
+_WALK: Final = ("rev-list", "--objects", "--quiet", "--stdin")
+
+
+class GitProver:
+    """Implements `HistoryProver`."""
+
+    def __init__(self, copies: RepositoryCache) -> None:
+        self._copies, self._turns = copies, ConcurrencyLimit(PROOFS_MAX, "checks of histories")
+
+    async def __call__(
+        self, repository: Repository, tips: Collection[bytes], complete: Collection[bytes]
+    ) -> list[bytes] | None:
+        lines = "".join([*(f"{one.hex()}\n" for one in tips), *(f"^{one.hex()}\n" for one in complete)])
+        with suppress(errors.NotSupported, errors.NoSpace, errors.Overloaded):
+            async with self._turns.take(), self._copies.of(repository) as path:
+                if not (await capture_git(path, *_WALK, "--not", "--all", stdin=lines.encode())).code:
+                    newest = ("rev-list", f"--max-count={PROVEN_MAX // 2}", "--stdin", "--not", "--all")
+                    listed = await capture_git(path, *newest, stdin=lines.encode())
+                    return list(map(bytes.fromhex, listed.stdout.decode().split()))
+        return None
+
+
+async def describe_broken_refs(path: Path, name: str, bare: str) -> list[str]:
+    """Returns lines that name the refs of the copy at `path` with an incomplete history, and the commands
+    that repair the repository `name`, which is mounted at `bare`.
+    """
+    broken: list[bytes] = []
+
+    async def search(refs: Sequence[tuple[bytes, bytes]]) -> None:
+        if not refs or len(broken) == BROKEN_REFS_MAX:
+            return
+        if (await capture_git(path, *_WALK, stdin=b"".join(value + b"\n" for _, value in refs))).code:
+            if len(refs) == 1:
+                return broken.append(refs[0][0])
+            await search(refs[: len(refs) // 2])
+            await search(refs[len(refs) // 2 :])
+
+    await search(list(packed.parse((path / "packed-refs").read_bytes()).items()))
+    if not broken:
+        return []
+    return [
+        *(f"error: the history of {printable_ref(ref)} is incomplete, so clones fail\n" for ref in broken),
+        *["error: more refs may be affected\n"] * (len(broken) == BROKEN_REFS_MAX),
+        "To add the missing objects from a repository that has them:\n",
+        f"    git -C {bare} fetch --refetch --no-tags PATH-OR-URL BRANCH\n",
+        "If none has them, delete each of these refs, and then drop all unreachable objects:\n",
+        f"    git -C {bare} update-ref -d REF\n",
+        f"    aspen forge gc {name} --prune now --force\n",
+    ]

@@ -1,0 +1,151 @@
+"""Reads a git process's ref transaction from its lock files, and commits it as a whole.
+
+Git writes and closes all locks of a transaction, and packed-refs.new for its deletions, before it renames the
+first of them. If a rename fails, it reports all refs as rejected. So the first rename commits everything,
+and the later ones change nothing and cannot be refused.
+"""
+
+import logging
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.audit.acts import by_process
+from aspenfs.features.forge.core.names import printable_ref
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref
+from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs, check_refs
+from aspenfs.features.forge.core.remotes import IMPORT_LOCK
+from aspenfs.features.forge.tree.bare.local_files import REF_FILE_BYTES_MAX, LocalFile
+from aspenfs.features.forge.tree.mounted_repository import MountedRepository
+
+log = logging.getLogger(__name__)
+
+PACKED_REFS_BYTES_MAX: Final = 256 << 20
+NEW_PACKED: Final = b"packed-refs.new"
+_COMMITTED: Final = b"committed"  # as a file's `base`, which the daemon's successor inherits
+
+
+def is_ref_lock(path: bytes) -> bool:
+    return path.startswith((b"refs/", b"HEAD")) and path.endswith(b".lock")
+
+
+class RefTransaction:
+    """The ref transaction of the process `pid`. Methods raise what `change_refs` raises."""
+
+    def __init__(self, area: MountedRepository, who: Principal, pid: int) -> None:
+        self._area, self._local, self._pid = area, area.local, pid
+        self._who = who._replace(subject=by_process(who.subject, pid))
+        # The committed changes that git will report as rejected if this transaction fails.
+        self._unreported = area.push_deletions.get((who.uid, pid), [])
+
+    async def check(self, path: bytes, file: LocalFile) -> None:
+        """Checks the changes of one lock or of packed-refs.new, and commits nothing."""
+        async with self._undoing():
+            await self._check(self._changes_of(path, file))
+
+    async def commit(self, path: bytes, file: LocalFile) -> None:
+        """Commits the transaction of a lock or of packed-refs.new, unless an earlier rename has."""
+        if file.base == _COMMITTED:
+            return
+        files, verified = {path: file}, {}
+        # All processes of other PID namespaces have the pid 0.
+        for other, one in self._local.files_of(self._pid) if self._pid else ():
+            if one.uid != file.uid or one.base == _COMMITTED or one.is_lost:
+                continue
+            if not one.size and other.startswith(b"refs/"):
+                verified[other.removesuffix(b".lock")] = one.base
+            elif one.size and path != NEW_PACKED and (is_ref_lock(other) or other == NEW_PACKED):
+                files[other] = one
+        if (lock := self._local.file(b"packed-refs.lock")) and lock.pid == self._pid:
+            lock.check_kept()  # the deletions were lost with it
+        await self.change([change for one in files.items() for change in self._changes_of(*one)], verified)
+        for one in files.values():
+            one.base, one.is_sealed = _COMMITTED, True
+            one.changed()
+
+    async def change(self, changes: Sequence[RefChange], verified: Mapping[bytes, bytes | None] = {}) -> None:
+        """Commits changes, on condition that the `verified` refs have these values.
+
+        Changes beyond one transaction of the store take several. The first one compares all refs.
+        """
+        area, lock = self._area, self._local.file(IMPORT_LOCK.encode())
+        is_import = lock is not None and lock.uid == self._who.uid and area.host.is_alive(lock.pid)
+        verified = {**verified, **{one.name: one.old for one in changes}}
+        at, count = 0, CHANGES_MAX
+        async with self._undoing():
+            await self._check(changes[CHANGES_MAX:])
+            while some := changes[at : at + count]:
+                now_ns = area.forge.clock.time_ns()
+                try:
+                    result = await change_refs(
+                        area.repository, some, self._who, now_ns, closes=not is_import, verified=verified
+                    )
+                except errors.TxnTooLarge:
+                    if not (count := len(some) // 2):
+                        raise
+                    continue
+                with_patches = {one.ref for one in result.patches}  # a merge or revision is final
+                self._unreported += [one for one in some if one.name not in with_patches]
+                at, verified = at + count, {}
+        if any(one.new for one in changes):
+            self._unreported.clear()
+
+    @asynccontextmanager
+    async def _undoing(self) -> AsyncIterator[None]:
+        """After a refusal in the block, takes back the changes that git will report as rejected with it."""
+        try:
+            yield
+        except (errors.ClusterError, errors.StorageError):
+            raise
+        except errors.AspenError:
+            while self._unreported:
+                (name, old, new), now_ns = self._unreported.pop(), self._area.forge.clock.time_ns()
+                try:
+                    await change_refs(self._area.repository, [RefChange(name, new, old)], self._who, now_ns)
+                except (errors.Stale, errors.NotPermitted, errors.AlreadyExists) as error:
+                    log.warning("changed though git reports a failure ref=%s: %s", printable_ref(name), error)
+            raise
+
+    async def _check(self, changes: Sequence[RefChange]) -> None:
+        for start in range(0, len(changes), CHANGES_MAX):
+            some, now_ns = changes[start : start + CHANGES_MAX], self._area.forge.clock.time_ns()
+            await check_refs(self._area.repository, some, self._who, now_ns, self._pending)
+
+    def _pending(self, name: bytes) -> RefChange | None:
+        lock = self._local.file(name + b".lock")
+        return _change_of(name, lock) if lock is not None and lock.pid == self._pid and lock.size else None
+
+    def _changes_of(self, path: bytes, file: LocalFile) -> list[RefChange]:
+        if path == NEW_PACKED:
+            return self._changes_of_packed(file)
+        return [_change_of(path.removesuffix(b".lock"), file)]
+
+    def _changes_of_packed(self, file: LocalFile) -> list[RefChange]:
+        """Returns the ref changes between a new packed-refs file and the refs at the time when it
+        was locked.
+        """
+        lock = self._local.file(b"packed-refs.lock")
+        if lock is None or lock.pid != file.pid:
+            raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
+        lock.check_kept()
+        locked, wanted = (
+            dict(lock.packed.refs if lock.packed else ()),
+            parse(file.content(PACKED_REFS_BYTES_MAX)),
+        )
+        changes = []
+        for name in sorted(locked.keys() | wanted.keys()):
+            old, new = locked.get(name), wanted.get(name)
+            if old == new or name == b"HEAD" or (old is not None and old.startswith(SYMBOLIC)):
+                continue
+            own = self._local.file(name + b".lock")
+            if own is not None and own.pid == file.pid:
+                own.check_kept()
+                old = own.base  # what git has compared
+            changes.append(RefChange(name, old, new))
+        return changes
+
+
+def _change_of(name: bytes, lock: LocalFile) -> RefChange:
+    return RefChange(name, lock.base, read_ref(lock.content(REF_FILE_BYTES_MAX)))
