@@ -6,6 +6,7 @@ import shlex
 import sys
 import time
 import zlib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +30,7 @@ from aspenfs.host import user_files
 from aspenfs.host.paths import StateDirectory, credentials_directory
 
 _RENEWAL_S: Final = 20.0  # a mount that has missed a rotation of the CA reads its file after 12 s
+_AT_BOOT: Final = ("bg", "_netdev", "nofail", "x-systemd.mount-timeout=0")
 
 
 def _directory(ctx: click.Context, param: click.Parameter, text: str) -> str:
@@ -88,7 +90,10 @@ def attach(
         is_mounted = _is_mounted(given, path, options)
         (_renew if is_mounted else _save_and_mount)(given, path, options)
     fstab = " ".join(
-        map(_escaped, (spec, options.mountpoint, "aspen", join_options([*options.words, "_netdev"])))
+        map(
+            _escaped,
+            (spec, options.mountpoint, "aspen", join_options(dict.fromkeys((*options.words, *_AT_BOOT)))),
+        )
     )
     if as_json:
         facts = {"cluster": given.cluster, "export": given.export, "client": given.client}
@@ -105,7 +110,7 @@ def attach(
     else:
         click.echo(f"  this host is the client {given.client}; its credentials are in {path}")
     if os.geteuid() == 0:
-        click.echo(f"  for /etc/fstab: {fstab},nofail 0 0")
+        click.echo(f"  for /etc/fstab: {fstab} 0 0")
     else:
         again = ["mount.aspen", spec, options.mountpoint, "-o", join_options(options.words)]
         click.echo(f"  to mount it again: {shlex.join(again)}")
@@ -180,7 +185,8 @@ def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions)
     path.parent.mkdir(parents=True, exist_ok=True)
     credentials_file.write(path, given)
     try:
-        mount.start(mount.check(options))
+        words = tuple(word for word in options.words if word != "bg")  # only a line that works is saved
+        mount.start(mount.check(replace(options, words=words)))
     except (mount.Refused, errors.AspenError) as refusal:
         if former is None:
             path.unlink()

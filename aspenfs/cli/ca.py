@@ -1,7 +1,10 @@
 """`aspen ca`: rotates the cluster's certificate authority."""
 
+from typing import Any
+
 import click
 
+from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, local_time, print_json, utc
 
@@ -20,13 +23,20 @@ def ca() -> None:
     epilog=f"""\b
 Do so when a voter's disk may have been read by others, or its key is old. Run it on a voter. It may be
 interrupted at any point and run again: it goes on where it was.
-Tickets that were made before are of no use afterwards.
+Tickets that were made before are of no use afterwards. Connected clients learn the new CA. The others
+need a new line, unless they connect within --overlap; give none after a theft.
 
 {EXIT_CODES_HELP}"""
 )
+@click.option(
+    "--overlap",
+    "overlap_s",
+    type=Duration(allows_zero=False, unit_ms=1000),
+    help="For this long, such as 30d, clients that know only the old CA learn the new one.",
+)
 @json_option
 @click.pass_obj
-def rotate(settings: GlobalOptions, as_json: bool) -> None:
+def rotate(settings: GlobalOptions, overlap_s: int | None, as_json: bool) -> None:
     """Replace the CA's key and all certificates, while everything goes on.
 
     Waits until every member trusts the new CA, then until every one has a certificate of it: a member that
@@ -34,11 +44,14 @@ def rotate(settings: GlobalOptions, as_json: bool) -> None:
     """
     with failures(), settings.client() as client:
         client.timeout_s = max(client.timeout_s, _PATIENCE_S)
-        result = client.follow("ca.rotate", _ignore if as_json else click.echo)
+        params: dict[str, Any] = {"overlap_s": overlap_s} if overlap_s else {}
+        result = client.follow("ca.rotate", _ignore if as_json else click.echo, **params)
     if as_json:
         print_json({"expires": utc(result["expires_ns"])})
     else:
         click.echo(f"this node's certificate is good until {local_time(result['expires_ns'], zone=True)}")
+        which = "do not connect within the overlap" if overlap_s else "are not connected now"
+        click.echo(f"note: clients that {which} need a new line: aspen client rotate NAME", err=True)
 
 
 def _ignore(line: object) -> None:

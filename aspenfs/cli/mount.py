@@ -18,6 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
@@ -49,6 +50,7 @@ FUSE_CONFIGURATION = "/etc/fuse.conf"
 OWN_CLUSTER = "."  # as NAME, means the cluster that the state directory holds
 NAME_DEFAULT = "aspen"  # of a cluster that -o create makes for OWN_CLUSTER
 ADDRESS_S = 60.0  # how long a systemd unit waits for its listen addresses to appear
+FOREGROUND_S = 10.0  # for which a mount with `bg` waits
 DYING_S = 0.7  # time for a killed daemon to exit, or for its mount to respond
 ABORTED_S = 5.0  # time for it to exit after its FUSE connection was aborted
 LOG_TAIL_LINES = 10
@@ -82,6 +84,10 @@ class Refused(Exception):
     def __init__(self, code: int, text: str, *, is_transient: bool = False) -> None:
         super().__init__(text)
         self.code, self.is_transient = code, is_transient
+
+
+class _InBackground(Exception):
+    """The daemon goes on trying to mount after this command has ended."""
 
 
 class _ArgumentParser(argparse.ArgumentParser):
@@ -182,10 +188,37 @@ def _mount(arguments: argparse.Namespace) -> int:
         if options.unit is not None:
             _wait_for_addresses(options, directory)
         os.execve(sys.executable, *_launch(options))
-    _start_daemon(options, directory)
+    try:
+        _start_daemon(options, directory, _background(options, directory))
+    except _InBackground:
+        readiness.print_warnings(
+            f"{options.mountpoint} is not mounted yet, and its daemon keeps trying in the background; "
+            f"{directory.log} has the cause, and `kill {holder_pid(directory)}` gives up"
+        )
+        return ExitCode.OK
     if arguments.verbose:
         print(f"mount.aspen: {options.fsname} mounted on {options.mountpoint}", file=sys.stderr)
     return ExitCode.OK
+
+
+def _background(options: MountOptions, directory: StateDirectory) -> Callable[[], None] | None:
+    """Returns the `meanwhile` that ends the wait of a mount with `bg`.
+
+    In a mount unit it goes on waiting, as systemd makes NFS do: systemd kills the processes of a unit whose
+    command has ended without a mount.
+    """
+    if not options.bg:
+        return None
+    with suppress(OSError):
+        if b".mount\n" in Path("/proc/self/cgroup").read_bytes():
+            return None
+    end_s = time.monotonic() + FOREGROUND_S
+
+    def leave() -> None:
+        if time.monotonic() > end_s and holder_pid(directory) is not None:
+            raise _InBackground
+
+    return leave
 
 
 def _restart(kept: KeptMount, options: MountOptions) -> None:

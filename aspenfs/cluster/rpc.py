@@ -26,7 +26,7 @@ from aspenfs.cluster.peers.tickets import TicketRow
 from aspenfs.control.command import Call, Handler
 from aspenfs.errors import AspenError, InvalidArgument, NotSupported
 from aspenfs.host.identity import NodeIdentity
-from aspenfs.limits import PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
+from aspenfs.limits import CA_CERTIFICATE_S, PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.store import Store
 
@@ -303,6 +303,9 @@ class ClusterControl:
         certificates = self._peering.certificates
         if certificates is None:
             raise NotSupported("this cluster has no CA yet: `aspen ticket create` makes it")
+        overlap_s = call.params.get("overlap_s", 0)
+        if type(overlap_s) is not int or not 0 <= overlap_s <= CA_CERTIFICATE_S:
+            raise InvalidArgument("overlap_s: a number of seconds is needed, of 20 years at most")
         outbox, lines = trio.open_memory_channel[str](64)
         failure: AspenError | None = None
 
@@ -310,7 +313,7 @@ class ClusterControl:
             nonlocal failure
             with outbox:
                 try:
-                    await certificates.rotate(outbox.send_nowait)
+                    await certificates.rotate(outbox.send_nowait, overlap_s)
                 except AspenError as error:
                     failure = error
 

@@ -29,6 +29,7 @@ from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.value_host import value_host
 from aspenfs.features.client_mounts.core.export import SNAPSHOTS, TREES, Export
 from aspenfs.features.client_mounts.core.protocol import SLOW
+from aspenfs.features.client_mounts.service import dial
 from aspenfs.features.client_mounts.service.inotify import RemoteWatches
 from aspenfs.features.client_mounts.service.link import WAIT_S, MemberLink
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
@@ -53,6 +54,7 @@ from aspenfs.vfs.ledger import plain_table
 log = logging.getLogger(__name__)
 
 _FIRST_S: Final = 10.0  # for which a new mount looks for a member, as while the network comes up at a boot
+_BACKGROUND_S: Final = 3.0  # between its later attempts, with `bg`
 _LAST_CALLS_S: Final = 12.0  # for the writes that are on their way when the daemon ends
 _SWEEP_S: Final = 0.5
 _LOSS_WARNING_S: Final = 3600.0
@@ -71,7 +73,7 @@ class Client:
         self._ledger = None if takeover is None else takeover.ledger
         table = plain_table if self._ledger is None else self._ledger.table
         self._facts = table("client")
-        self._link = MemberLink(Path(options.client), self._facts)
+        self._link = MemberLink(Path(options.client), self._facts, is_hard=options.hard)
         self._notifier = Notifier(invalidate_inodes=tap.drop_inodes)
         self._overrides = AttributeOverrides(**options.overrides)
         coherence = Coherence(
@@ -158,17 +160,24 @@ class Client:
     async def _first_export(self) -> Export:
         """Connects, unless this is a successor, whose programs must not wait for that to use the mount."""
         link, end_s = self._link, trio.current_time() + _FIRST_S
+        options, logged = self._options, ""
         while "export" not in self._facts:
             addresses.require_extra(link.credentials.addresses)
             if await link.connect():
                 assert link.attached is not None
                 self._facts["export"] = link.attached.export
-            elif link.refusal is not None:
-                raise errors.AccessDenied(": ".join(self._refused()))
-            elif trio.current_time() > end_s:
-                raise errors.PeerUnreachable(": ".join(self._disconnected()))
-            else:
-                await trio.sleep(0.5)
+                break
+            cause, advice = self._disconnected() if link.refusal is None else self._refused()
+            # At a boot, a login may only lack a proof that another service has yet to write.
+            if link.refusal is not None and not (link.credentials.login and (options.bg or options.unit)):
+                raise errors.AccessDenied(f"{cause}: {advice}")
+            is_late = trio.current_time() > end_s
+            if is_late and not options.bg:
+                raise errors.PeerUnreachable(f"{cause}: {advice}")
+            if cause != logged:
+                log.info("not mounted yet: %s: %s", logged := cause, advice)
+            await trio.sleep(_BACKGROUND_S if is_late else 0.5)
+            link.begin_again()
         return Export.from_fields(self._facts["export"])
 
     def _add_trees(self, export: Export) -> RemoteExport:
@@ -287,10 +296,20 @@ class Client:
         for address, cause in self._link.failures.items():
             by_cause.setdefault(cause, []).append(address)
         causes = "; ".join(f"{', '.join(where)}: {cause}" for cause, where in by_cause.items())
+        advice = (
+            "run `aspen status` on a member; if one does not answer, check that this host reaches its port"
+        )
         return (
             f"no member admits this client ({causes or 'it is trying the first one'})",
-            "run `aspen status` on a member; if one does not answer, check that this host reaches its port",
+            self._new_line() if dial.FOREIGN in by_cause else advice,
         )
+
+    def _new_line(self) -> str:
+        known = self._link.credentials
+        command = (
+            f"export line {known.export}" if known.login else f"client rotate {known.client} --overlap 7d"
+        )
+        return f"on a member, `aspen {command}` prints a new line for this host"
 
     def _status(self) -> Mapping[str, Any]:
         link, remote, options = self._link, self._remote, self._options
@@ -299,11 +318,15 @@ class Client:
             problems.append(self._refused())
         elif not link.is_connected:
             cause, advice = self._disconnected()
-            problems.append(
-                (cause, f"{advice}; it keeps trying, and calls fail after {WAIT_S:g} s without one")
-            )
+            fate = "wait" if link.is_hard else f"fail after {WAIT_S:g} s without one"
+            problems.append((cause, f"{advice}; it keeps trying, and calls {fate}"))
         elif link.login.failure:
             warnings.append(self._login_failed())
+        if link.is_file_outdated:
+            cause = (
+                f"{options.client} names only a replaced CA and cannot be updated, so a new mount may fail"
+            )
+            warnings.append((cause, self._new_line()))
         warnings += self._value_failures.warnings()
         warnings += (warning for source in self._warnings for warning in source())
         lost_files, lost_locks, lost_at_s = self._losses()

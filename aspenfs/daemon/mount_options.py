@@ -72,6 +72,7 @@ class MountOptions(_FeatureFields):
     state_dir: str  # absolute
     allow_other: bool  # users other than the one who mounts may enter
     client: str | None = None  # the file with the credentials of a client mount; None: this host is a member
+    hard: bool = False  # the calls of a client wait for a member without a limit
     create: bool = False  # a state directory that holds no cluster gets a new one of one node
     foreground: bool = False
     read_only: bool = False
@@ -113,6 +114,11 @@ class MountOptions(_FeatureFields):
         return not (self.wsync or self.sync)
 
     @property
+    def bg(self) -> bool:
+        """Whether a client that no member admits at first keeps trying. It concerns only the start."""
+        return "bg" in self.words
+
+    @property
     def overrides(self) -> dict[str, Any]:
         """The fields of `fuse.operations.AttributeOverrides`."""
         names = "uid", "gid", "attr_timeout_s", "entry_timeout_s", "sync"
@@ -147,7 +153,7 @@ class MountOptions(_FeatureFields):
 
     def to_json(self) -> str:
         """Leaves out the unused fields that release 0.3.0 lacks, since it would refuse them."""
-        fields, newer = dataclasses.asdict(self).items(), ("inotify", "outage_reads")
+        fields, newer = dataclasses.asdict(self).items(), ("hard", "inotify", "outage_reads")
         return json.dumps({name: value for name, value in fields if value or name not in newer})
 
     @classmethod
@@ -222,6 +228,8 @@ def parse_mount(
     if "client" in values:
         _check_client(values["words"], values)
         values.setdefault("state_dir", str(client_directory(uid, mountpoint).path))
+    elif misplaced := {"bg", "hard"}.intersection(values["words"]):
+        raise errors.InvalidArgument(f"option {min(misplaced)} is for clients, and this mount has no client=")
     values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
     return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
 
@@ -520,6 +528,8 @@ _SWITCHES: dict[str, tuple[str, object]] = {
     "inotify": ("inotify", True),
     "noinotify": ("inotify", False),
     "create": ("create", True),
+    "hard": ("hard", True),
+    "soft": ("hard", False),
     "keeper": ("keeper", True),
     "nokeeper": ("keeper", False),
 }
@@ -559,6 +569,7 @@ _DROPPED = frozenset({
     "_netdev", "nofail", "user", "users", "nouser", "owner", "noowner", "group", "nogroup", "noauto", "auto",
     "defaults", "comment", "default_permissions", "diratime", "nodiratime", "lazytime", "nolazytime",
     "norelatime", "nostrictatime", "iversion", "noiversion", "mand", "nomand", "silent", "loud", "symfollow",
+    "bg",  # `MountOptions.bg` finds it among the words
 })
 # fmt: on
 

@@ -157,7 +157,8 @@ class JoinServer:
         if kind == PeerFrameType.AUTHORITIES:
             frames.decode_authorities_request(payload)
             cluster_id = self._network.credentials.name.cluster_id
-            return frames.encode_authorities(cluster_id, map(ca.der, self._certificates.bundle))
+            bundle = map(ca.der, self._certificates.bundle)
+            return frames.encode_authorities(cluster_id, bundle, *self._certificates.endorsements())
         if kind != PeerFrameType.JOIN:
             raise ProtocolError("a certificate of this cluster, or a ticket, is needed")
         self._failures.check(host)

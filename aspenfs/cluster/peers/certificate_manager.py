@@ -7,7 +7,7 @@ The row lists the CAs that the cluster trusts and names the one that signs; it h
 have the CA keys, so that every leader can sign; a new voter requests them from another one over TLS. One loop
 reconciles the local files with the row, and may be interrupted at any point.
 
-    c/authority  ->  msgpack map {certificates: [DER, …], signing: SHA-256 of a public key}
+    c/authority  ->  msgpack map {certificates: [DER, …], signing: SHA-256 of a public key, endorsements}
 """
 
 import contextlib
@@ -26,6 +26,7 @@ from aspenfs.cluster.peers import ca, credentials
 from aspenfs.cluster.peers.address_book import MemberContact
 from aspenfs.cluster.peers.ca import ClusterCa, NodeName
 from aspenfs.cluster.peers.credentials import NodeCredentials
+from aspenfs.cluster.peers.endorsements import ENDORSEMENTS_MAX, Endorsement, endorse
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.errors import AccessDenied, AspenError, InvalidArgument, NotSupported
 from aspenfs.host import identity
@@ -60,10 +61,12 @@ class CertificateHost(Protocol):
 class AuthorityRow(NamedTuple):
     certificates: tuple[x509.Certificate, ...]
     signing: bytes  # fingerprint of the one that signs
+    endorsements: tuple[Endorsement, ...] = ()  # oldest first
 
     def pack(self) -> bytes:
         packed: bytes = msgpack.packb(
             {"certificates": [ca.der(each) for each in self.certificates], "signing": self.signing}
+            | ({"endorsements": self.endorsements} if self.endorsements else {})
         )
         return packed
 
@@ -79,7 +82,9 @@ def read_row(store: Store) -> tuple[AuthorityRow, int] | None:
         return None
     fields = msgpack.unpackb(record.value)
     return AuthorityRow(
-        tuple(ca.load_certificates(fields["certificates"])), fields["signing"]
+        tuple(ca.load_certificates(fields["certificates"])),
+        fields["signing"],
+        tuple(map(Endorsement._make, fields.get("endorsements", ()))),
     ), record.mod_revision
 
 
@@ -120,6 +125,11 @@ class CertificateManager:
     def expires_ns(self) -> int:
         """The wall-clock time at which this node's certificate expires."""
         return ca.expires_ns(self._network.credentials.certificate)
+
+    def endorsements(self) -> tuple[Endorsement, ...]:
+        """Returns those of the rotations whose overlap has not ended."""
+        found, now_ns = read_row(self._store), self._clock.time_ns()
+        return tuple(one for one in found[0].endorsements if now_ns < one.ends_ns) if found else ()
 
     # --- signing ---
 
@@ -351,7 +361,7 @@ class CertificateManager:
 
     # --- rotation ---
 
-    async def rotate(self, progress: Callable[[str], object]) -> None:
+    async def rotate(self, progress: Callable[[str], object], overlap_s: int = 0) -> None:
         """Replaces the cluster's CA, without a moment in which two members do not trust each other.
 
         Call it on a voter, preferably the leader. After an interruption it can be called again on any voter:
@@ -363,23 +373,35 @@ class CertificateManager:
         3. The row names the new CA as the signer; members renew their certificates.
         4. Wait until every member has a certificate of the new CA.
         5. The row lists only the new CA; members stop trusting the old one and delete its key.
+
+        For `overlap_s`, clients that know only the old CA can learn the new one. 0 ends earlier overlaps too.
         """
         row, revision = await self._begun(progress)
         new = row.certificates[-1]
-        fingerprint = ca.fingerprint(new)
+        fingerprint, endorsed = ca.fingerprint(new), self._endorse(row, overlap_s) if overlap_s else ()
         if row.signing != fingerprint:
             await self._wait_for_all_members(
                 revision, _has_both(row.fingerprints), "to trust the new CA", progress
             )
-            row = row._replace(signing=fingerprint)
+            row = row._replace(signing=fingerprint, endorsements=endorsed)
             revision = await self._write_row(row, revision)
         await self._wait_for_all_members(
             revision, lambda state, voter: state.issuer == fingerprint, "to renew its certificate", progress
         )
-        revision = await self._write_row(AuthorityRow((new,), fingerprint), revision)
+        revision = await self._write_row(AuthorityRow((new,), fingerprint, endorsed), revision)
         await self._wait_for_all_members(
             revision, lambda state, voter: state.trusted == (fingerprint,), "to forget the old CA", progress
         )
+
+    def _endorse(self, row: AuthorityRow, overlap_s: int) -> tuple[Endorsement, ...]:
+        """Returns the endorsements with one of the new CA. Raises NotSupported without the old CA's key."""
+        old, new = row.certificates
+        for former in self._authorities:
+            if former.certificate == old:
+                made = endorse(former, new, self._clock.time_ns() + overlap_s * 10**9)
+                earlier = [one for one in self.endorsements() if one.former != made.former]
+                return (*earlier, made)[-ENDORSEMENTS_MAX:]
+        raise NotSupported("an overlap needs the key of the old CA: run this on another voter")
 
     async def _begun(self, progress: Callable[[str], object]) -> tuple[AuthorityRow, int]:
         """Starts or resumes a rotation. Returns the row with both CAs, the newer last, and its mod revision.
@@ -400,7 +422,7 @@ class CertificateManager:
         async with self._lock:
             made = ca.new_authority(self._name(), self._clock.time_ns())
             await self._add_keys([made.key])  # before anybody hears of it
-            row = AuthorityRow((signing, made.certificate), row.signing)
+            row = row._replace(certificates=(signing, made.certificate))
             return row, await self._write_row(row, revision)
 
     async def _wait_for_keys(self, row: AuthorityRow) -> bool:

@@ -191,8 +191,9 @@ def encode_admitted(admitted: JoinResponse) -> bytes:
     return encode(PeerFrameType.ADMITTED, (VERSION, *admitted))
 
 
-def encode_authorities(cluster_id: bytes, bundle: Iterable[bytes]) -> bytes:
-    return encode(PeerFrameType.AUTHORITIES, (VERSION, cluster_id, tuple(bundle)))
+def encode_authorities(cluster_id: bytes, bundle: Iterable[bytes], *endorsements: Sequence[Any]) -> bytes:
+    more = (endorsements,) if endorsements else ()
+    return encode(PeerFrameType.AUTHORITIES, (VERSION, cluster_id, tuple(bundle), *more))
 
 
 # --- decoding ---
@@ -333,6 +334,14 @@ def decode_authorities(payload: memoryview) -> tuple[bytes, tuple[bytes, ...]]:
             if all(type(each) is bytes for each in bundle):
                 return cluster_id, bundle
     raise errors.ProtocolError("not an answer about CAs")
+
+
+def decode_endorsements(payload: memoryview) -> tuple[Any, ...]:
+    """Returns the endorsements in an answer about CAs, which `endorsements.follow` must check."""
+    match unpack_greeting(payload):
+        case (_, _, _, tuple() as endorsements, *_):
+            return endorsements
+    return ()
 
 
 def decode_messages(payload: memoryview) -> tuple[Any, ...]:

@@ -232,14 +232,16 @@ class TokenRows:
         await (commit or self._storage.commit)(changes, {**expected, **guards, f"id/{id_}": 0})
         return shown, token
 
-    async def change(self, found: StoredToken, token: Token, *markers: str) -> None:
+    async def change(
+        self, found: StoredToken, token: Token, *markers: str, commit: Commit | None = None
+    ) -> None:
         """Replaces a stored token, and writes the empty rows `markers` in the same commit.
 
         Raises Conflict if the token has changed since `found` was read.
         """
         changes: dict[str, bytes | None] = dict.fromkeys(_links(found.id, found.token))
         changes |= dict.fromkeys((*_links(found.id, token), *markers), b"")
-        await self._storage.commit(
+        await (commit or self._storage.commit)(
             {**changes, f"id/{found.id}": _packed(token)}, {f"id/{found.id}": found.revision}
         )
 

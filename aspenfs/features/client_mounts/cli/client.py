@@ -1,4 +1,4 @@
-"""`aspen client`: adds, lists, revokes and evicts the clients of exports."""
+"""`aspen client`: adds, lists, rotates, revokes and evicts the clients of exports."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
@@ -114,6 +114,37 @@ def add(
     with failures(), settings.client() as control:
         made = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned)).result
     print_line(made, export, quiet=quiet, as_json=as_json)
+
+
+@client.command(epilog=f'With --json: {{"export", {LINE_JSON}}}.\n\n{EXIT_CODES_HELP}')
+@click.argument("name")
+@click.option(
+    "--overlap",
+    "overlap_s",
+    type=Duration(allows_zero=False, unit_ms=1000),
+    help="The old token works for this long, such as 7d. Default: it is revoked at once, as after a theft.",
+)
+@line_options
+@json_option
+@click.pass_obj
+def rotate(
+    settings: GlobalOptions,
+    name: str,
+    overlap_s: int | None,
+    ttl_ms: int,
+    pinned: tuple[str, ...],
+    quiet: bool,
+    as_json: bool,
+) -> None:
+    """Replace the token of the client NAME, and print its new line.
+
+    Run the line on each of its hosts, or replace the file of their credentials. A mount that gets it within
+    the overlap keeps its open files and locks. Repeat --address and --ttl if the client had them.
+    """
+    params = line_params(name, ttl_ms, pinned)
+    with failures(), settings.client() as control:
+        made = control.call("client.rotate", overlap_s=overlap_s or 0, **params).result
+    print_line(made, made["export"], quiet=quiet, as_json=as_json)
 
 
 def _session_json(session: Mapping[str, Any]) -> dict[str, Any]:

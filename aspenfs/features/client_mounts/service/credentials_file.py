@@ -59,12 +59,16 @@ def write(path: Path, saved: ClientCredentials) -> None:
     identity.write_file(path, f"{head}{saved.encode()}{login}\n".encode())
 
 
-def update(path: Path, saved: ClientCredentials) -> None:
-    """Saves new addresses and fingerprints for the next mount, if the file is this user's to replace."""
+def update(path: Path, saved: ClientCredentials) -> bool:
+    """Saves new addresses and fingerprints for the next mount, if the file is this user's to replace. Returns
+    whether it has.
+    """
     try:
         found = path.lstat()
         is_own = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid() and found.st_mode & stat.S_IWUSR
         if is_own and ((former := read(path)).token, former.login) == (saved.token, saved.login):
             write(path, saved)
+            return True
     except (OSError, errors.InvalidArgument) as error:
         log.info("the members' addresses are not saved: %s", error)
+    return False

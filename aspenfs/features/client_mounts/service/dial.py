@@ -1,7 +1,7 @@
 """Opens a client's connection to one member: recognises the cluster by its CA, and then shows the token.
 A login and a logout each have a connection of their own.
 
-Only a login by certificate loads an X.509 library, which would take a third of a client's memory.
+Only a login by certificate or a missed rotation loads an X.509 library, a third of a client's memory.
 """
 
 import os
@@ -25,24 +25,32 @@ from aspenfs.host import user_files
 from aspenfs.limits import KIB, MIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
 
 T = TypeVar("T")
+FOREIGN: Final = "it is of another cluster, or the CA was rotated while this client was away"
 _HANDSHAKE_S: Final = 2.5  # a member that is stopped still accepts connections
 _ADMISSION_S: Final = 8.0  # a barrier, and the calls of an earlier connection
 _UNSENT_BYTES: Final = 256 * KIB
 
 
 async def fetch_authorities(address: str, fingerprints: Sequence[bytes]) -> list[bytes]:
-    """Returns the certificates of the CAs with these fingerprints. Raises ForeignCluster if there is none."""
+    """Returns the certificates of the CAs with these fingerprints, and of those that they have endorsed.
+    Raises ForeignCluster if there is none.
+    """
 
-    async def ask(stream: TlsStream) -> tuple[bytes, ...]:
+    async def ask(stream: TlsStream) -> tuple[tuple[bytes, ...], tuple[Any, ...]]:
         await stream.send([frames.encode_authorities_request()])
         payload, _ = await _answer(stream, PeerFrameType.AUTHORITIES)
-        return frames.decode_authorities(payload)[1]
+        return frames.decode_authorities(payload)[1], frames.decode_endorsements(payload)
 
-    stream, offered = await _exchange(address, (), ask)
+    stream, (offered, endorsed) = await _exchange(address, (), ask)
     stream.close()
-    if found := [certificate for certificate in offered if fingerprint(certificate) in fingerprints]:
+    trusted = set(fingerprints)
+    if endorsed and not trusted.issuperset(map(fingerprint, offered)):
+        from aspenfs.cluster.peers import endorsements
+
+        trusted = endorsements.follow(trusted, endorsed)
+    if found := [certificate for certificate in offered if fingerprint(certificate) in trusted]:
         return found
-    raise errors.ForeignCluster("it is of another cluster, or the CA was rotated while this client was away")
+    raise errors.ForeignCluster(FOREIGN)
 
 
 async def attach(

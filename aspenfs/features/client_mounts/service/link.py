@@ -105,14 +105,18 @@ class _Pending:
 class MemberLink:
     """Implements `tree.link.Link`. `facts` is a table that the daemon's successor inherits.
 
-    It also stands for the store in `Coherence`: the member runs all barriers.
+    It also stands for the store in `Coherence`: the member runs all barriers. With `is_hard`, calls wait for
+    a member without a limit.
     """
 
     alone, revision, leaderless = False, 0, False
 
-    def __init__(self, path: Path, facts: dict[str, Any]) -> None:
-        self._path, self._facts = path, facts
+    def __init__(self, path: Path, facts: dict[str, Any], *, is_hard: bool = False) -> None:
+        self._path, self._facts, self.is_hard = path, facts, is_hard
         self.credentials = self._saved = credentials_file.read(path)
+        word, addresses, fingerprints = facts.get("learned", ("", (), ()))
+        if word == self._saved.encode():  # the file is as the previous daemon knew it
+            self.credentials = self._saved._replace(addresses=addresses, fingerprints=fingerprints)
         self.login, self._saved_ns = ClientToken(facts), self._modified_ns()
         self._logging_in = trio.Lock()
         self._authorities: Sequence[bytes] = ()
@@ -182,7 +186,7 @@ class MemberLink:
             return None
         if self.refusal is not None:
             return errors.AccessDenied(str(self.refusal))
-        if self.now_s() - self.since_s > WAIT_S and call.name != LOCK_WAIT:
+        if self.now_s() - self.since_s > WAIT_S and call.name != LOCK_WAIT and not self.is_hard:
             return errors.NoQuorum("no member answers; `aspen status` has the causes")
         return None
 
@@ -311,7 +315,14 @@ class MemberLink:
             learned = learned._replace(addresses=tuple(sorted({*addresses, self.address})))
         if learned != known:
             self.credentials = learned
-            credentials_file.update(self._path, learned)
+            if credentials_file.update(self._path, learned):
+                self._saved = learned
+        self._facts["learned"] = self._saved.encode(), learned.addresses, learned.fingerprints
+
+    @property
+    def is_file_outdated(self) -> bool:
+        """Whether the file names none of the present CAs."""
+        return set(self._saved.fingerprints).isdisjoint(self.credentials.fingerprints)
 
     # --- connections ---
 
@@ -425,6 +436,8 @@ class MemberLink:
             nursery.start_soon(self._expire_calls)
             if self.credentials.login is not None:
                 nursery.start_soon(self._replace_tokens)
+            else:
+                nursery.start_soon(self._follow_file)
             if self.attached is None:
                 await self._reconnect(None, has_files)
             while True:
@@ -499,7 +512,8 @@ class MemberLink:
             if await self.connect(self.address if is_first else "", only=waits):
                 return
             await trio.sleep(random.uniform(pause_s / 2, pause_s))
-            if self.now_s() - self.since_s > _RETURN_S:  # as after a rotation of the CA that it has missed
+            self._authorities = ()  # it may have missed a rotation
+            if self.now_s() - self.since_s > _RETURN_S:
                 self._read_credentials()
             pause_s = min(1.5 * pause_s, _PAUSE_S_MAX / 8 if waits else _PAUSE_S_MAX)
 
@@ -528,8 +542,43 @@ class MemberLink:
             found, known = credentials_file.read(self._path), self.credentials
             if found[:2] != known[:2] or (found.login is None) != (known.login is None):
                 return
-            if found.token != known.token or (found.login and found != self._saved):
+            if found != self._saved:
                 self.credentials, self._saved, self._authorities = found, found, ()
+
+    def begin_again(self) -> None:
+        """Prepares another `connect` of a client that has never had a connection."""
+        self.refusal, self._authorities, self.since_s = None, (), self.now_s()
+        self._read_credentials()
+
+    async def _follow_file(self) -> None:
+        """Adopts a new line of the same client while it is connected, if the member admits its token."""
+        refused = ""
+        while True:
+            await trio.sleep(1)
+            connection, known = self._connection, self.credentials
+            with contextlib.suppress(errors.AspenError):  # the next round tries again
+                found = credentials_file.read(self._path)
+                if (
+                    connection is None
+                    or found == self._saved
+                    or found[:3] != known[:3]
+                    or found.token == refused
+                ):
+                    continue
+                try:
+                    await dial.check(known._replace(token=found.token, addresses=(self.address,)))
+                except errors.AccessDenied as error:
+                    refused = found.token
+                    log.warning("the token in %s is refused, so the former stays: %s", self._path, error)
+                    continue
+                with trio.move_on_after(_REPLACED_S):
+                    while self.is_busy:  # noqa: ASYNC110 – it only saves repetitions
+                        await trio.sleep(0.01)
+                if connection is self._connection:
+                    self.credentials = self._saved = found
+                    self._learn(known.addresses, tuple(self._authorities))  # the line may name an older CA
+                    if found.token != known.token:
+                        connection.end("the client has a new token")
 
     def _modified_ns(self) -> int:
         try:

@@ -1,7 +1,7 @@
 """The exports and the tokens of their clients. They are sealed rows beside the policies:
 
     export/NAME    msgpack [the export, the key of its tickets]
-    client/NAME    msgpack [name of the export, accessor of the token]
+    client/NAME    msgpack [name of the export, accessor of the token, accessors of those that it replaces]
 
 A token is admitted to an export if its policies allow `read` on `exports/NAME`. Each export has a policy
 `export-NAME` that allows that, and the export's secrets. So a token from any auth method can get it. The
@@ -26,6 +26,7 @@ from aspenfs.access.core.policies.policy_store import ROWS as POLICIES
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.tokens.token_rows import SECOND_NS
 from aspenfs.access.core.unsealed import SYSTEM, UnsealedCore
 from aspenfs.features.client_mounts.core.export import ENVIRONMENT, SECRETS, Export, ExportPath, is_within
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
@@ -57,20 +58,23 @@ class StoredExport(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """What a token is admitted to, and under which name."""
+    """What a token is admitted to, and under which name. `first_accessor` is that of the client's first
+    token, which a rotation with an overlap keeps.
+    """
 
     stored: StoredExport
     client: str
     identity: CallerIdentity
+    first_accessor: str = ""
 
     @property
     def holder(self) -> str:
-        """What stays the same when a client logs in again: the token's entity, if it has one."""
+        """What stays the same when a client logs in again or its token is rotated."""
         identity = self.identity
         if identity.person.is_linked:  # its name may change
             return f"id {identity.person.id}"
         is_named = identity.entity not in ("", "root")  # which every token inherits that root makes
-        return f"name {identity.entity}" if is_named else f"token {identity.shown}"
+        return f"name {identity.entity}" if is_named else f"token {self.first_accessor or identity.shown}"
 
     def with_certificates(self, chain: Sequence[bytes]) -> "Grant":
         return self._replace(identity=replace(self.identity, certificates=chain)) if chain else self
@@ -272,7 +276,8 @@ class Registry:
         row = await (await self._storage()).get(_CLIENTS + client)
         if row is not None and await self._token(_client_row(row.value)[1]):
             raise errors.AlreadyExists(
-                f"the client {client} exists: choose another name, or run `aspen client revoke {client}`"
+                f"the client {client} exists: choose another name, or run `aspen client revoke {client}`; "
+                f"`aspen client rotate {client}` replaces its token"
             )
         return 0 if row is None else row.revision
 
@@ -280,13 +285,59 @@ class Registry:
         """Makes the token of a new client, and returns Vault's `auth` object for it."""
         await self.require(export)
         row, revision = _CLIENTS + client, await self.check_unused(client)
+        auth = await self._new_token(export, client, ttl_s, by)
+        value = msgpack.packb((export, auth["accessor"]))
+        await (await self._storage()).commit({row: value}, {row: revision})
+        return auth
+
+    async def _new_token(self, export: str, client: str, ttl_s: int, by: CallerCredentials) -> JSON:
         wanted = {"policies": [f"export-{export}"], "no_default_policy": True, "period": ttl_s}
         wanted |= {"display_name": f"client-{client}", "meta": {"client": client}}
         auth = (await self._secrets.request(by, _UPDATE, "auth/token/create-orphan", wanted)).auth
         assert auth is not None
-        value = msgpack.packb((export, auth["accessor"]))
-        await (await self._storage()).commit({row: value}, {row: revision})
         return auth
+
+    async def rotate(
+        self, client: str, ttl_s: int, overlap_s: int, by: CallerCredentials
+    ) -> tuple[str, JSON]:
+        """Gives a client a new token, and returns its export and the token like `add`.
+
+        The former token ends after `overlap_s`. It becomes a child of the new one, so that each revocation
+        ends both, on members of any release.
+        """
+        opened, row = await self._opened(), _CLIENTS + client
+        if (entry := await (await self._storage()).get(row)) is None:
+            raise errors.NotFound(f"there is no client {client}: `aspen client list` shows those that exist")
+        (export, accessor), tokens = _client_row(entry.value), opened.tokens.rows
+        if not overlap_s or await tokens.by_accessor(accessor) is None:
+            await self._remove([client], by)
+            return export, await self.add(export, client, ttl_s, by)
+        first, *later = _accessors(entry.value)
+        replaced = [first, *[one for one in later if await tokens.by_accessor(one)]]
+        auth = await self._new_token(export, client, ttl_s, by)
+        new, old = await tokens.by_accessor(auth["accessor"]), await tokens.by_accessor(accessor)
+        try:
+            if new is None or old is None:
+                raise errors.Conflict(f"the token of {client} has ended meanwhile: try again")
+            if overlap_s > auth["lease_duration"]:
+                raise errors.InvalidArgument(
+                    f"the overlap must not be longer than the new token's TTL, {auth['lease_duration']} s"
+                )
+            ends_ns = new.token.created_ns + overlap_s * SECOND_NS
+            ending = replace(
+                old.token,
+                parent=new.id,
+                expires_ns=min(old.token.expires_ns, ends_ns),
+                explicit_max_ttl_s=max(1, (ends_ns - old.token.created_ns) // SECOND_NS),
+            )
+            value = msgpack.packb((export, auth["accessor"], replaced))
+            commit = with_system_rows(opened, ({row: value}, {row: entry.revision}))
+            await tokens.change(old, ending, commit=commit)
+        except (errors.Conflict, errors.InvalidArgument):
+            if new is not None:
+                await tokens.revoke(new.id)
+            raise
+        return export, auth
 
     async def revoke(self, client: str, by: CallerCredentials) -> None:
         if (await self._storage()).stat(_CLIENTS + client) is None:
@@ -323,15 +374,18 @@ class Registry:
         is_allowed = decide_admission(subject, export).is_allowed
         if not is_allowed or (stored := await self.find(export)) is None:
             raise errors.AccessDenied(f"the export {export} is deleted, or this token may not use it")
-        return Grant(stored, await self._name(identity), identity)
+        name, first_accessor = await self._name(identity)
+        return Grant(stored, name, identity, first_accessor)
 
-    async def _name(self, identity: CallerIdentity) -> str:
-        """Returns the name of a token's client. Its metadata is free text, so the row must confirm it."""
+    async def _name(self, identity: CallerIdentity) -> tuple[str, str]:
+        """Returns the name and the first accessor of a token's client. Its metadata is free text, so the row
+        must confirm it.
+        """
         name = identity.metadata.get("client", "")
         row = await (await self._storage()).get(_CLIENTS + name) if name else None
-        if row is not None and _client_row(row.value)[1] == identity.token:
-            return name
-        return (identity.entity or identity.name).replace(" ", ":")
+        if row is not None and identity.token in _accessors(row.value):
+            return name, _accessors(row.value)[0]
+        return (identity.entity or identity.name).replace(" ", ":"), ""
 
     async def renew(self, identity: CallerIdentity) -> tuple[float, int]:
         """Renews a token if that is due. Returns the seconds until it may be due again, and those that it has
@@ -411,6 +465,12 @@ def _role_at(mount: EngineMount, below: str) -> str:
 def _client_row(value: bytes) -> tuple[str, str]:
     export, accessor, *_ = msgpack.unpackb(value)
     return export, accessor
+
+
+def _accessors(value: bytes) -> list[str]:
+    """Returns the accessors in a client's row, oldest first."""
+    _, accessor, *more = msgpack.unpackb(value)
+    return [*(more[0] if more else ()), accessor]
 
 
 def decide_admission(subject: Subject, export: str, listed: Listed | None = None) -> Decision:

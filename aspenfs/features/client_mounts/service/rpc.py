@@ -53,6 +53,7 @@ class ExportControl:
             "export.delete": Command(self._delete),
             "client.add": Command(self._add),
             "client.list": Command(self._clients),
+            "client.rotate": Command(self._rotate),
             "client.revoke": Command(self._revoke),
             "client.evict": Command(self._evict),
         }
@@ -131,10 +132,24 @@ class ExportControl:
         return await self._line(check_name(call.params.get("name"), "an export"), call)
 
     async def _line(self, export: str, call: Call) -> dict[str, Any]:
-        client, ttl_s, pinned = _client_settings(call)
+        client, ttl_s, _ = _client_settings(call)
         await self._registry.require(export)
         began = await self._server.port.listen()
         auth = await self._registry.add(export, client, ttl_s, _by(call))
+        return await self._described(export, auth, call) | {"began": began}
+
+    async def _rotate(self, call: Call) -> Mapping[str, Any]:
+        (client, ttl_s, _), overlap_s = _client_settings(call), call.params.get("overlap_s", 0)
+        if type(overlap_s) is not int or overlap_s < 0:
+            raise errors.InvalidArgument("overlap_s: a number of seconds is needed")
+        await self._resources.store.barrier()
+        began = await self._server.port.listen()
+        export, auth = await self._registry.rotate(client, ttl_s, overlap_s, _by(call))
+        await self._server.check_tokens()
+        return await self._described(export, auth, call) | {"began": began, "export": export}
+
+    async def _described(self, export: str, auth: Mapping[str, Any], call: Call) -> dict[str, Any]:
+        client, ttl_s, pinned = _client_settings(call)
         made = self._credentials(export, client, auth["client_token"], pinned)
         return {
             "is_capped": auth["lease_duration"] < ttl_s,
@@ -143,7 +158,6 @@ class ExportControl:
             "accessor": auth["accessor"],
             "ttl_s": auth["lease_duration"],
             "addresses": made.addresses,
-            "began": began,
             "has_locks": self._resources.has_network,
             "sealed": await self._sealed(),
         }

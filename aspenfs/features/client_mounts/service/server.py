@@ -146,7 +146,9 @@ class ClientServer:
         await self.registry.check_certificate(grant.identity)
         if grant.stored.export.is_writable:
             await self._share_kernel_cache()
-        key = _key(attach.id, grant)
+        key = _key(attach.id, grant._replace(first_accessor=""))  # of a session that release 0.3.0 has begun
+        if key not in self._sessions:
+            key = _key(attach.id, grant)
         session = await self._session(key, grant)
         if session.is_admitted and session.grant.identity.shown != grant.identity.shown:
             self._renews_at[key] = 0.0
