@@ -44,6 +44,7 @@ ROOT_REPLACEMENT: Final = 5  # older releases would seal themselves, and keep th
 ISSUER_PROXY: Final = 5  # a JWT mount may name a proxy, and older releases could not read its configuration
 FORMER_NAMES: Final = 5  # stored names follow their owner, where older releases would take them literally
 GROUPS_TTL: Final = 5  # memberships from a JWT expire, and older releases could not read that setting
+DRAFTS: Final = 5  # drafts, new targets and requested reviewers of patches, which older releases would ignore
 
 KNOWN: Final = 5  # the highest level that this release supports
 

@@ -20,6 +20,8 @@ TYPES: Final = (
     *(f"forge.repository.{name}" for name in ("created", "renamed", "deleted")),
     *(f"forge.issue.{name}" for name in _OF_ITEMS),
     *(f"forge.patch.{name}" for name in (*_OF_ITEMS, "revised", "merged", "linked")),
+    *(f"forge.patch.{name}" for name in ("retargeted", "drafted", "ready")),
+    *(f"forge.patch.review_{name}" for name in ("requested", "unrequested", "dismissed")),
     *(f"forge.patch.thread_{name}" for name in ("opened", "resolved", "reopened")),
     *(f"forge.review.{name}" for name in ("approved", "changes_requested", "withdrawn")),
     *(f"cluster.{name}" for name in ("leader_change", "membership_change", "node_down", "node_up")),

@@ -1,14 +1,15 @@
 """A git that fails on this host is not mistaken for a fault of the repository or of the user."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.forge.service import merge as merging
+from aspenfs.features.forge.core.trial_merge import write_merge
 from aspenfs.features.forge.service import mirrors
-from aspenfs.features.forge.service.git_process import run_with_rlimits
+from aspenfs.features.forge.service.git_process import capture_git, run_with_rlimits
 from aspenfs.features.forge.service.repository_cache import run_git
 from aspenfs.features.forge.service.scratch import ScratchRepository
 from tests.support.forge.hosted import Hosted, in_trio
@@ -28,7 +29,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def merge(directory: Any) -> Any:
-    return merging._merged_tree(directory, "a", "b")
+    return write_merge(partial(capture_git, directory), b"a", b"b")
 
 
 @pytest.mark.parametrize(
@@ -36,7 +37,7 @@ def merge(directory: Any) -> Any:
     [
         (FULL, merge, errors.NoSpace, "nothing was merged"),
         ("echo 'fatal: cannot read /workspace/a' >&2; exit 128", merge, errors.Unavailable, "nothing was"),
-        ("exit 129", merge, errors.NotSupported, "2.38 or newer"),
+        ("[ $1 = diff-tree ] || exit 129", merge, errors.NotSupported, "2.38 or newer"),
         ("", merge, errors.Overloaded, "cannot start git"),
         (FULL, lambda path: run_with_rlimits(["git"], path, 0), errors.NoSpace, "no room"),
         (FULL, lambda path: ScratchRepository(path).git("repack"), errors.NoSpace, "room"),

@@ -109,3 +109,20 @@ async def test_below_level_4_each_is_refused_and_a_rename_leaves_no_redirect():
     await team.forge.rename("r", "new", ADMIN)
     with pytest.raises(errors.NotFound):
         team.forge.follow("r")
+
+
+@in_trio
+async def test_below_level_5_drafts_new_targets_and_requests_for_reviews_are_refused():
+    store = WithOldMember(FakeClock(), FakeEntropy(), trio.Event)
+    await MemoryStore.require_level(store, 4)
+    team = await team_on(store, ChunksHere(store)).start()
+    await team.push(TOPIC, await team.propose())
+    for attempt in (
+        lambda: team.tracker.open_patch(ANN, "topic", draft=True),
+        lambda: team.tracker.edit(1, ANN, draft=True),
+        lambda: team.tracker.edit(1, ANN, target="topic"),
+        lambda: team.tracker.request_review(1, ANN, ["bob"]),
+    ):
+        with pytest.raises(errors.UpgradeNeeded, match="feature level 5"):
+            await attempt()
+    assert team.tracker.item(1).event_count == 1

@@ -572,6 +572,53 @@ def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Sit
     assert "closed this with" in ann.get(f"{address}/-/issues/1").text()
 
 
+@pytest.mark.parametrize("way", ["file", "command", "page"])
+def test_a_draft_is_retargeted_reviewed_and_merged_without_its_branch(site: Site, way: str) -> None:
+    address, work = site.create(files={"f": b"a\nb\nc\n"}, admins=["ann"])
+    ann, here = site.ann, f"{address}/-/patches/1"
+    patch = site.mount.mountpoint / f"forge/{work.name}/patches/1"
+    for branch, text in (("main", "a\nb\nours\n"), ("next", "top\na\nb\nc\n"), ("topic", "a\nb\nnew\n")):
+        git(work, "switch", "-C", branch, "origin/main")
+        commit(work, "f", text)
+    git(work, "push", "--all", "origin")
+
+    def step(file: str, text: str, command: str, action: str, **form: str) -> None:
+        if way == "file":
+            (patch / file).write_text(text)
+        elif way == "command":
+            says(site.mount, command.replace("#", f"{work.name} 1"))
+        else:
+            ann.submit(ann.get(here), action, **form)
+
+    says(site.mount, f"patch create {work.name} topic --draft")
+    obstacles = ["it is a draft", "conflicts in 'f': rebase the patch and push it again"]
+    assert (patch / "status").read_text().splitlines() == ann.get(here).texts("#obstacles/li") == obstacles
+    assert "ours" not in (patch / "diff").read_text()
+    step("base", "next\n", "patch retarget # next", "retarget", new_target="next")
+    step("draft", "no\n", "patch ready #", "ready")
+    assert (patch / "status").read_text() == "ready\n"
+    assert " top\n" in (patch / "diff").read_text() == ann.get(f"{here}/changes?raw=1").response.text
+    step("reviewers/bob", "", "review request # bob", "reviewers", reviewers="bob")
+    assert f"{work.name} · patch #1" in site.bob.get("/waiting").text("#review")
+    if way == "page":
+        assert "comes from next" in alert(ann.get(f"{here}/changes?path=f&side=new&line=1", 400))
+        page = ann.submit(ann.get(f"{here}/changes?path=f&side=new&line=4"), "thread", body="Why?")
+        rows = [row.get("id") or row.get("class") for row in page.all("tr")]
+        assert rows[rows.index("F1R4") + 1] == "below"
+        assert (patch / "threads/1/position").read_text() == "f:3\n"
+    site.bob.submit(site.bob.get(here), "request-changes")
+    step("reviews/bob/verdict", "dismiss\n", "review dismiss # bob", "dismiss")
+    assert os.listdir(patch / "reviews") == os.listdir(patch / "reviewers") == []
+    step(
+        "ctl",
+        "merge delete-branch\n",
+        "patch merge # --into next --delete-branch",
+        "merge",
+        delete_branch="on",
+    )
+    assert ((patch / "state").read_text(), git(work, "ls-remote", "origin", "topic")) == ("merged\n", "")
+
+
 def test_by_path_a_push_closes_issues_and_an_import_does_not(site: Site) -> None:
     _, work = site.create(files={})
     top = site.mount.mountpoint / "forge" / work.name

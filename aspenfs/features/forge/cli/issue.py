@@ -8,7 +8,15 @@ import click
 
 from aspenfs.console.output import EXIT_CODES_HELP, local_time, print_json
 from aspenfs.console.table import aligned, print_table
-from aspenfs.features.forge.cli.client import NUMBER, TrackerClient, on_item, on_repository, safe, with_text
+from aspenfs.features.forge.cli.client import (
+    GIT_S,
+    NUMBER,
+    TrackerClient,
+    on_item,
+    on_repository,
+    safe,
+    with_text,
+)
 
 _PAGE_ITEMS: Final = 1_000  # the most that the daemon lists for every user
 
@@ -58,7 +66,10 @@ def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, 
         "labels",
         "title",
     ]
-    rows = [[safe(_cell(one[name])) for name in columns] for one in found[:limit]]
+    shown = [
+        one | {"state": "draft"} if one.get("draft") and one["state"] == "open" else one for one in found
+    ]
+    rows = [[safe(_cell(one[name])) for name in columns] for one in shown[:limit]]
     empty = f"no {asking.kind} found" if state == "all" else f"no {state} {asking.kind} found"
     print_table([name.upper() for name in columns], rows, empty=empty)
     if len(found) > limit:
@@ -69,7 +80,7 @@ def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, 
 @on_item
 def show(asking: TrackerClient, number: int) -> None:
     """Show description, comments and events."""
-    item, timeline = asking.ask("show", number=number)
+    item, timeline = asking.ask("show", wait_s=GIT_S, number=number)
     facts = [(name, _cell(item[name])) for name in ("state", "author", "labels", "assignees") if item[name]]
     if item["kind"] == "patch":
         facts += patch_facts(item)
@@ -85,10 +96,11 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     ref = f"refs/patches/{patch['number']}/head"
     yield "head", f"{patch['head'][:12]} (revision {len(patch['revisions'])}, {ref})"
     for one in patch["reviews"]:
-        note = (
-            "" if one["counts"] else " (does not count)" if one["commit"] == patch["head"] else " (outdated)"
-        )
+        is_outdated = one["verdict"] == "approve" and one["commit"] != patch["head"]
+        note = "" if one["counts"] else " (outdated)" if is_outdated else " (does not count)"
         yield "review", f"{one['author']}: {one['verdict']}{note}"
+    for name in patch.get("requested_reviewers", ()):
+        yield "review", f"{name}: requested"
     for one in patch["checks"]:
         yield "check", f"{one['name']}: {one['state']} {one['url']}"
     if patch.get("open_threads"):

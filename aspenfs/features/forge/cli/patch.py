@@ -1,6 +1,8 @@
 """`aspen patch` and `aspen review`. The commands for threads are in `threads.py`."""
 
 import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import click
 
@@ -20,6 +22,13 @@ from aspenfs.features.forge.cli.issue import COMMON, patch_facts
 from aspenfs.text import json_bytes
 
 _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is still the patch's head.")
+_into = click.option("--into", metavar="BRANCH", help="Do nothing unless this is still the patch's target.")
+
+
+def _require_new_daemon(patch: Mapping[str, Any], consequence: str = "nothing was changed") -> None:
+    """Raises Failure if the answer comes from release 0.3.0, whose control socket ignores unknown fields."""
+    if "draft" not in patch:
+        raise Failure(f"the daemon's release is too old for this: {consequence}", advice="upgrade the daemon")
 
 
 @click.command()
@@ -28,10 +37,45 @@ _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is
 @click.option("--into", metavar="BRANCH", help="The target.  [default: the default branch]")
 @click.option("--title", metavar="TEXT", help="The title.  [default: from the newest commit]")
 @with_text("The description.  [default: from the newest commit]")
-def create(asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None) -> None:
+@click.option("--draft", is_flag=True, help="Open it as a draft, which cannot be merged.")
+def create(
+    asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None, draft: bool
+) -> None:
     """Open a patch from a pushed branch, and print its number. Later pushes to BRANCH update it."""
-    item = asking.ask("open_patch", source=branch, target=into, title=title, body=text).result
+    item = asking.ask(
+        "open_patch", source=branch, target=into, title=title, body=text, draft=draft or None
+    ).result
+    if draft:
+        _require_new_daemon(item, f"patch {item['number']} is open, but is no draft")
     asking.print(item, str(item["number"]))
+
+
+def _edit(asking: TrackerClient, number: int, **fields: Any) -> None:
+    item = asking.ask("edit", number=number, **fields).result
+    _require_new_daemon(item)
+    asking.print(item, f"patch {number}: {'a draft' if item['draft'] else 'proposed'} for {item['branch']}")
+
+
+@click.command()
+@on_item
+@click.argument("branch")
+def retarget(asking: TrackerClient, number: int, branch: str) -> None:
+    """Propose a patch for another branch. It loses its approvals."""
+    _edit(asking, number, target=branch)
+
+
+@click.command()
+@on_item
+def draft(asking: TrackerClient, number: int) -> None:
+    """Make a patch a draft, which cannot be merged."""
+    _edit(asking, number, draft=True)
+
+
+@click.command()
+@on_item
+def ready(asking: TrackerClient, number: int) -> None:
+    """Mark a draft as ready for review."""
+    _edit(asking, number, draft=False)
 
 
 @click.command()
@@ -44,10 +88,23 @@ def create(asking: TrackerClient, branch: str, into: str | None, title: str | No
     help="merge: a fast-forward if possible, else a merge commit. squash: one new commit.",
 )
 @_head
+@_into
+@click.option("--delete-branch", is_flag=True, help="Also delete the branch that the patch follows.")
 @with_text("The message of the new commit.")
-def merge(asking: TrackerClient, number: int, method: str, head: str | None, text: str | None) -> None:
+def merge(
+    asking: TrackerClient,
+    number: int,
+    method: str,
+    head: str | None,
+    into: str | None,
+    delete_branch: bool,
+    text: str | None,
+) -> None:
     """Merge a patch into its branch, if the policy allows it."""
-    item = asking.ask("merge", wait_s=GIT_S, number=number, how=method, head=head, message=text).result
+    if into or delete_branch:
+        _require_new_daemon(asking.ask("show", wait_s=GIT_S, number=number).result)
+    fields: dict[str, Any] = {"head": head, "target": into, "delete_branch": delete_branch or None}
+    item = asking.ask("merge", wait_s=GIT_S, number=number, how=method, message=text, **fields).result
     asking.print(item, f"patch {number}: merged; {item['branch']} is at {item['merged_as'][:12]}")
 
 
@@ -71,7 +128,7 @@ def diff(asking: TrackerClient, number: int, revision: int | None, since: int | 
 
 
 @click.group(
-    commands=[create, merge, diff, *COMMON],
+    commands=[create, merge, diff, retarget, draft, ready, *COMMON],
     epilog=f"""\b
 Try:
   git push origin HEAD:refs/for/main      opens a patch, or updates yours
@@ -92,19 +149,46 @@ def _verdict(verdict: str, summary: str) -> click.Command:
     @click.command(verdict, help=summary)
     @on_item
     @_head
+    @_into
     @with_text("A comment to go with it.")
-    def command(asking: TrackerClient, number: int, head: str | None, text: str | None) -> None:
-        item = asking.ask("review", number=number, verdict=verdict, head=head, text=text).result
+    def command(
+        asking: TrackerClient, number: int, head: str | None, into: str | None, text: str | None
+    ) -> None:
+        if into:
+            _require_new_daemon(asking.ask("show", wait_s=GIT_S, number=number).result)
+        item = asking.ask(
+            "review", wait_s=GIT_S, number=number, verdict=verdict, head=head, target=into, text=text
+        ).result
         asking.print(item, "\n".join(aligned(list(patch_facts(item)))))
 
     return command
+
+
+@click.command()
+@on_item
+@click.argument("users", nargs=-1, required=True)
+@click.option("--remove", is_flag=True, help="Take the requests back.")
+def request(asking: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
+    """Ask users or @groups to review a patch."""
+    added, removed = ((), users) if remove else (users, ())
+    item = asking.ask("request_review", number=number, add=added, remove=removed).result
+    asking.print(item, f"patch {number}: waits for {', '.join(item['requested_reviewers']) or 'nobody'}")
+
+
+@click.command()
+@on_item
+@click.argument("reviewer")
+def dismiss(asking: TrackerClient, number: int, reviewer: str) -> None:
+    """Lift a reviewer's request for changes, as an admin."""
+    item = asking.ask("dismiss", wait_s=GIT_S, number=number, reviewer=reviewer).result
+    asking.print(item, "\n".join(aligned(list(patch_facts(item)))))
 
 
 @click.command("list")
 @on_item
 def list_(asking: TrackerClient, number: int) -> None:
     """List the latest verdict of each reviewer."""
-    reviews = asking.ask("show", number=number).result["reviews"]
+    reviews = asking.ask("show", wait_s=GIT_S, number=number).result["reviews"]
     if asking.as_json:
         print_json(reviews)
         return
@@ -126,6 +210,8 @@ def list_(asking: TrackerClient, number: int) -> None:
         _verdict("approve", "Approve the head of a patch."),
         _verdict("request-changes", "Ask for another revision of a patch."),
         _verdict("withdraw", "Take your verdict back."),
+        request,
+        dismiss,
         list_,
         *threads.COMMANDS,
     ],
@@ -141,5 +227,5 @@ Try:
 {EXIT_CODES_HELP}""",
 )
 def review() -> None:
-    """Verdicts on patches, and threads on their lines. A verdict counts until the next revision is pushed,
-    and never if the reviewer has pushed to the patch."""
+    """Verdicts on patches, and threads on their lines. An approval counts until the next revision, and
+    never if the reviewer has pushed to the patch. A request for changes stands until it is lifted."""

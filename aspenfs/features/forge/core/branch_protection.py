@@ -15,6 +15,7 @@ from aspenfs.features.forge.core.tracker.items import APPROVE, IMPORTED, MIGRATE
 
 SUCCESS: Final = "success"
 CHECK_STATES: Final = ("pending", SUCCESS, "failure", "error")
+IS_DRAFT: Final = "it is a draft"
 SYMBOLIC_DEPTH_MAX: Final = 5  # git follows no more
 
 
@@ -60,10 +61,9 @@ def counting(
     reviewers: Sequence[str] = (),
     names: FormerNames | None = None,
 ) -> list[Review]:
-    """Returns the reviews that count: those of the patch's head by `reviewers`, or by writers if that is
-    empty.
+    """Returns the reviews that count: the standing ones by `reviewers`, or by writers if that is empty.
 
-    Reviews by anybody who has pushed a revision of the patch do not count, nor do those by the namesake of an
+    Approvals by anybody who has pushed a revision do not count, nor do those by the namesake of an
     imported author, who is probably the same person. With `names`, a renamed reviewer counts once, and a
     deleted one not at all.
     """
@@ -72,14 +72,16 @@ def counting(
     if names:
         authors |= {names.follow(revision.author, revision.created_ns) for revision in patch.revisions}
     latest = {}
-    for review in (one for one in patch.reviews if one.commit == patch.head):
+    for review in patch.standing_reviews:
         author, who = review.author, review.who
         if names:
             author = names.follow(author, review.created_ns)
             present = frozenset(names.follow(name, review.created_ns) for name in who.names)
             who = who._replace(names=present, ids=frozenset(map(names.id_of, present)))
         is_reviewer = allows(reviewers, who) if reviewers else settings.may_write(who)
-        if is_reviewer and authors.isdisjoint((author, review.author)) and not author.startswith(DELETED):
+        objects = review.verdict != APPROVE and review.author != patch.author
+        is_independent = objects or authors.isdisjoint((author, review.author))
+        if is_reviewer and is_independent and not author.startswith(DELETED):
             latest[author] = review
     return list(latest.values())
 
@@ -97,6 +99,7 @@ def unmet_requirements(
         if rule.approvals and patch is None:
             found.append("it takes approved patches only: push to refs/for/<branch>")
         elif rule.approvals and patch is not None:
+            found += [IS_DRAFT] if patch.is_draft else []
             reviews = counting(settings, patch, rule.reviewers, names)
             found += [f"{one.author} requests changes" for one in reviews if one.verdict != APPROVE]
             if (count := sum(one.verdict == APPROVE for one in reviews)) < rule.approvals:

@@ -21,10 +21,10 @@ from aspenfs.features.forge.core.objects.lookup import GitObjectLocation, GitObj
 from aspenfs.features.forge.core.objects.pack_format import COMMIT, TAG, TREE, TYPE_NAMES
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.trial_merge import EMPTY_TREE, TrialMerge, write_merge
 from aspenfs.limits import KIB, MIB
 from aspenfs.lru import Lru
 
-EMPTY_TREE: Final = b"4b825dc642cb6eb9a060e54bf8d69288fbee4904"
 SUBMODULE: Final = 0o160000
 ID_PREFIX: Final = re.compile(rb"[0-9a-f]{7,40}")
 OUTPUT_BYTES_MAX: Final = 16 * MIB  # of a diff or blame
@@ -312,20 +312,21 @@ class GitHistory:
         context: int = 3,
         paths: Sequence[bytes] = (),
         rebase: Rebase | None = None,
+        merge: TrialMerge | None = None,
     ) -> GitOutput:
         """Returns the unified diff between two commits. If `old` is None, it is the first parent of `new`.
 
         `binary` includes the changes of binary files, for `git apply`. `context` is the number of lines
         around a change. `paths`, if given, are the only ones compared. With `rebase`, `old` is rebased first;
-        where that conflicts, the old side has git's conflict markers.
+        where that conflicts, the old side has git's conflict markers. The tree of `merge` replaces `new`.
         """
         return await self._compare(
-            old, new, "--binary" if binary else f"--unified={context}", bytes_max, paths, rebase
+            old, new, "--binary" if binary else f"--unified={context}", bytes_max, paths, rebase, merge
         )
 
-    async def stat(self, old: bytes | None, new: bytes) -> GitOutput:
+    async def stat(self, old: bytes | None, new: bytes, merge: TrialMerge | None = None) -> GitOutput:
         """Returns the output of `git diff --stat` for two commits, which are given as for `diff`."""
-        return await self._compare(old, new, "--stat", OUTPUT_BYTES_MAX)
+        return await self._compare(old, new, "--stat", OUTPUT_BYTES_MAX, merge=merge)
 
     async def _compare(
         self,
@@ -335,30 +336,39 @@ class GitHistory:
         bytes_max: int,
         paths: Sequence[bytes] = (),
         rebase: Rebase | None = None,
+        merge: TrialMerge | None = None,
     ) -> GitOutput:
         commit = await self.commit(new)
         old = old or next(iter(commit.parents), None)
         base = (await self.commit(old)).id if old and old != EMPTY_TREE else EMPTY_TREE
         moved = rebase and (base, (await self.commit(rebase[0])).id, (await self.commit(rebase[1])).tree)
-        sides = _REBASED if moved else base, commit.id
+        sides = _REBASED if moved else base, merge.tree if merge else commit.id
         return await self._run(
-            "diff", "--find-renames", form, *sides, paths=paths, bytes_max=bytes_max, moved=moved
+            "diff", "--find-renames", form, *sides, paths=paths, bytes_max=bytes_max, moved=moved, merge=merge
         )
 
-    async def renames(self, old: bytes, new: bytes) -> dict[bytes, bytes]:
-        """Returns the new paths of the files that were renamed between two commits, by their old paths."""
-        sides = [one if one == EMPTY_TREE else (await self.commit(one)).id for one in (old, new)]
+    async def renames(self, old: bytes, new: bytes, merge: TrialMerge | None = None) -> dict[bytes, bytes]:
+        """Returns the new paths of the files that were renamed between two commits, by their old paths.
+        One of the two may be the tree of `merge`.
+        """
+        trees = EMPTY_TREE, merge and merge.tree
+        sides = [one if one in trees else (await self.commit(one)).id for one in (old, new)]
         form = "--find-renames", "--diff-filter=R", "--name-status", "-z"
-        fields = (await self._run("diff", *form, *sides, bytes_max=MIB)).stdout.split(b"\0")[:-1]
+        fields = (await self._run("diff", *form, *sides, bytes_max=MIB, merge=merge)).stdout.split(b"\0")[:-1]
         return dict(zip(fields[1::3], fields[2::3], strict=False))  # the output may be cut
 
-    async def follow_line(self, old: bytes, new: bytes, line: int) -> int:
+    async def follow_line(self, old: bytes, new: bytes, line: int, merge: TrialMerge | None = None) -> int:
         """Returns the number that a line of the blob `old` has in the blob `new`, or 0 if it was changed or
         removed. Raises TooLarge if more than a MiB of changes comes before it.
+
+        With `merge`, whose blobs only git can find, both are given as TREE:PATH, and need not exist.
         """
         if old == new:
             return line
-        output = await self._run("diff", "--text", "--histogram", "--unified=0", old, new, bytes_max=MIB)
+        form, codes = ("--text", "--histogram", "--unified=0"), (0, 128) if merge else (0,)
+        output = await self._run("diff", *form, old, new, "--", bytes_max=MIB, codes=codes, merge=merge)
+        if output.code:
+            return 0
         shift = 0
         for hunk in _HUNK.finditer(output.stdout):
             start, removed, added = map(int, hunk.groups(b"1"))
@@ -416,9 +426,11 @@ class GitHistory:
         bytes_max: int = OUTPUT_BYTES_MAX,
         codes: tuple[int, ...] = (0,),
         moved: tuple[bytes, bytes, bytes] | None = None,
+        merge: TrialMerge | None = None,
     ) -> GitOutput:
         """Runs git and caches its output. The arguments name no refs, so the cached output never
-        goes stale. `moved` has the arguments of `_rebased_tree`, whose result replaces `_REBASED`.
+        goes stale. `moved` has the arguments of `_rebased_tree`, whose result replaces `_REBASED`. The
+        arguments may name the tree of `merge`.
         """
         for path in paths:
             if b"\0" in path or b".." in path.split(b"/"):
@@ -430,6 +442,8 @@ class GitHistory:
         if output is None:
             plain = "--literal-pathspecs", "--no-replace-objects", "-c", "core.quotePath=false"
             async with self._git.session(self._repository) as git:
+                if merge and any(isinstance(one, bytes) and one.startswith(merge.tree) for one in arguments):
+                    await write_merge(git, merge.tip, merge.head)
                 tree = await _rebased_tree(git, *moved) if moved else b""
                 given = (tree if one is _REBASED else one for one in arguments)
                 output = await git(*plain, *given, bytes_max=bytes_max)

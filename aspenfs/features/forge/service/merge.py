@@ -1,30 +1,53 @@
-"""Makes the merge commit of a patch with git, in a copy of the repository (`Merger` of
-features/forge/core/tracker/tracker.py).
+"""Finds what in a patch's content prevents its merge, and makes its merge commit, with git in a copy of the
+repository (`Merger` of features/forge/core/tracker/tracker.py).
 """
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.git_runner import GitOutput
+from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.trial_merge import stdout_of, try_merge, write_merge
+from aspenfs.features.forge.core.validation import CONTROLS
+from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit, capture_git
 from aspenfs.features.forge.service.host import GitHost
+from aspenfs.limits import MIB
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 
-MERGES_MAX: Final = 2  # at once, on one host
+MERGES_MAX: Final = 2  # at once, on one host; as many trials
 STEP_S: Final = 120  # for each run of git
-CONFLICTS_NAMED: Final = 20
-_CONFLICTED, _USAGE = 1, 129  # exit codes of git merge-tree
+_PERSON: Final = re.compile(r"^([^<>\n]*)<([^<>\n]*)>", re.MULTILINE)
+_ENDS_WITH_TRAILERS: Final = re.compile(r"\n\n(?:[\w-]+: .*\n)+\Z")
 
 
 class GitMerger:
     def __init__(self, host: GitHost, clock: Clock) -> None:
         self._host, self._clock, self._turns = host, clock, ConcurrencyLimit(MERGES_MAX, "merges")
+        self._trials = ConcurrencyLimit(MERGES_MAX, "trial merges")
+        self._missing = Lru[Hashable, Sequence[Pointer]].of_bytes(4 * MIB)  # LFS objects, at the last check
+
+    async def check(self, repository: Repository, tip: str, head: str) -> None:
+        missing = self._missing.get((repository.cache_key, tip, head))
+        if missing is None:
+            async with self._trials.take():  # readers must not fill the queue of merges
+                await self.check_whole(repository, tip, head)
+        else:
+            _check_uploaded(repository, missing)
+        if not await is_ancestor(repository, tip.encode(), head.encode()):
+            async with self._trials.take():
+                trial = await try_merge(self._host.git, repository, tip.encode(), head.encode())
+            if trial.obstacle:
+                raise errors.InvalidArgument(trial.obstacle)
 
     async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
         with suppress(errors.NotSupported):
@@ -32,18 +55,27 @@ class GitMerger:
             if output.code:
                 cause = output.stderr.strip()[-200:]
                 raise errors.InvalidArgument(f"the patch lacks objects ({cause!r}): close it, and push again")
+            async with self._turns.take(), self._host.git.of(repository) as path:
+                missing = await lfs.missing_in_patch(repository, path, tip, head)
+            self._missing.keep((repository.cache_key, tip, head), missing, 200 * (1 + len(missing)))
+            _check_uploaded(repository, missing)
 
     async def merge(
         self, repository: Repository, tip: str, head: str, message: str, who: Principal, *, squash: bool
     ) -> str:
         async with self._turns.take(), self._host.git.of(repository) as path:
-            tree = await _merged_tree(path, tip, head)
+            trial = await write_merge(
+                partial(capture_git, path, timeout_s=STEP_S), tip.encode(), head.encode()
+            )
+            if trial.obstacle:
+                raise errors.InvalidArgument(trial.obstacle)
+            tree = trial.tree.decode()
             name, email = who.signature
             name, email = name or who.name, email or f"{who.name}@{who.host or 'aspen'}"
             people = {"GIT_COMMITTER_NAME": name, "GIT_COMMITTER_EMAIL": email}
             if squash:
-                author = await _git(path, "log", "-1", "--format=%<(200,trunc)%an%x00%<(200,trunc)%ae", head)
-                name, _, email = author.partition("\0")
+                (name, email), *others = await _authors(path, tip, head) or [(name, email)]
+                message = _with_co_authors(message, others)
             people |= {"GIT_AUTHOR_NAME": name.strip() or who.name, "GIT_AUTHOR_EMAIL": email}
             parents = ["-p", tip] if squash else ["-p", tip, "-p", head]
             commit = await _git(path, "commit-tree", *parents, tree, stdin=message, environment=people)
@@ -54,20 +86,30 @@ class GitMerger:
         return commit
 
 
-async def _merged_tree(path: Path, tip: str, head: str) -> str:
-    output = await capture_git(
-        path, "merge-tree", "--write-tree", "--name-only", "--no-messages", "-z", tip, head, timeout_s=STEP_S
-    )
-    if output.code == _USAGE:
-        raise errors.NotSupported("merging needs git 2.38 or newer: use another host, or rebase the patch")
-    if output.cut or (output.code == _CONFLICTED and output.stdout):
-        files = [repr(one) for one in output.stdout.decode(errors="replace").split("\0")[1:] if one]
-        more = f" and {len(files) - CONFLICTS_NAMED} more" if len(files) > CONFLICTS_NAMED else ""
-        named = ", ".join(files[:CONFLICTS_NAMED]) or "a renamed directory"
-        raise errors.InvalidArgument(f"conflicts in {named}{more}: rebase the patch and push it again")
-    if "unrelated histories" in output.stderr:
-        raise errors.InvalidArgument("the patch shares no history with its branch: rebase it and push again")
-    return _printed("merge-tree", output).rstrip("\0")
+def _check_uploaded(repository: Repository, pointers: Sequence[Pointer]) -> None:
+    if count := sum(repository.lfs.open(one) is None for one in pointers):
+        raise errors.InvalidArgument(
+            f"the forge lacks {count} of the patch's LFS objects: run `git lfs push --all origin`"
+        )
+
+
+async def _authors(path: Path, tip: str, head: str) -> list[tuple[str, str]]:
+    """Returns the name and address of each author and co-author of a patch, from its first commit on."""
+    form = "--format=%an <%ae>%n%(trailers:key=Co-authored-by,valueonly,unfold)"
+    found: dict[str, tuple[str, str]] = {}
+    for person in _PERSON.findall(
+        await _git(path, "log", "--topo-order", "--reverse", form, head, f"^{tip}")
+    ):
+        name, email = (CONTROLS.sub("?", part.strip()[:200]) for part in person)
+        found.setdefault(email.lower() or name, (name, email))
+    return list(found.values())
+
+
+def _with_co_authors(message: str, people: Sequence[tuple[str, str]]) -> str:
+    present = set(message.lower().splitlines(keepends=True))
+    lines = (f"Co-authored-by: {name} <{email}>\n" for name, email in people)
+    added = "".join(line for line in lines if line.lower() not in present)
+    return message + ("\n" if added and not _ENDS_WITH_TRAILERS.search(message) else "") + added
 
 
 async def _git(
@@ -76,12 +118,4 @@ async def _git(
     output = await capture_git(
         path, *arguments, stdin=stdin.encode(), environment=environment, timeout_s=STEP_S
     )
-    return _printed(arguments[0], output)
-
-
-def _printed(command: str, output: GitOutput) -> str:
-    if output.code:
-        is_full = "No space left" in output.stderr or "Out of diskspace" in output.stderr
-        kind = errors.NoSpace if is_full else errors.Unavailable
-        raise kind(f"nothing was merged: git {command} failed on this host: {output.stderr.strip()[-500:]!r}")
-    return os.fsdecode(output.stdout).strip()
+    return os.fsdecode(stdout_of(output)).strip()

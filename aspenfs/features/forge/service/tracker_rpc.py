@@ -36,7 +36,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
-from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position, revision_of
+from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
@@ -104,7 +104,9 @@ class _Request:
         return self.tracker.item(self.get("number", 0), self.optional("kind", str))
 
     def revision(self, name: str = "revision") -> PatchRevision:
-        return revision_of(self.tracker.item(self.get("number", 0), PATCH), self.optional(name, int))
+        return self.changes.shown_revision(
+            self.tracker.item(self.get("number", 0), PATCH), self.optional(name, int)
+        )
 
     async def commit(self) -> str:
         history = GitHistory(self.repository, self._git)
@@ -134,10 +136,13 @@ def _uid(user: str) -> int:
 def _summary(item: TrackerItem) -> dict[str, Any]:
     names = ["number", "kind", "title", "state", "author", "labels", "assignees", "comment_count"]
     names += ["branch", "topic", "source", "head", "merged_as"] if item.kind == PATCH else []
-    return {name: getattr(item, name) for name in (*names, "created_ns", "updated_ns")}
+    found = {name: getattr(item, name) for name in (*names, "created_ns", "updated_ns")}
+    if item.kind == PATCH:
+        found |= {"draft": item.is_draft, "requested_reviewers": item.requested_reviewers}
+    return found
 
 
-def _details(request: _Request) -> dict[str, Any]:
+async def _details(request: _Request) -> dict[str, Any]:
     tracker, item = request.tracker, request.item()
     found = _summary(item) | {"body": tracker.body(item.number)}
     if item.kind == PATCH:
@@ -150,7 +155,7 @@ def _details(request: _Request) -> dict[str, Any]:
         ]
         found["checks"] = [check._asdict() for check in tracker.checks(item.head)]
         found["open_threads"] = sum(thread.state == OPEN for thread in tracker.threads(item.number))
-        found["obstacles"] = tracker.obstacles(item)
+        found["obstacles"] = await tracker.status(item)
     return found
 
 
@@ -168,7 +173,7 @@ async def _list(request: _Request) -> None:
 
 
 async def _show(request: _Request) -> dict[str, Any]:
-    details = _details(request)
+    details = await _details(request)
     await request.send(
         {"type": "comment" if isinstance(entry, ItemComment) else "event", **entry._asdict()}
         for entry in request.tracker.timeline(details["number"])
@@ -185,22 +190,23 @@ async def _open(request: _Request) -> dict[str, Any]:
 async def _open_patch(request: _Request) -> dict[str, Any]:
     branches = request.get("source", ""), request.get("target", "")
     texts = request.optional("title", str), request.optional("body", str)
-    return _summary(await request.tracker.open_patch(request.author, *branches, *texts))
+    draft = request.get("draft", False)
+    return _summary(await request.tracker.open_patch(request.author, *branches, *texts, draft=draft))
 
 
 async def _edit(request: _Request) -> dict[str, Any]:
-    fields = {name: request.optional(name, str) for name in ("title", "body", "state")}
-    expected = request.optional("expected", dict)
+    fields = {name: request.optional(name, str) for name in ("title", "body", "state", "target")}
+    expected, draft = request.optional("expected", dict), request.optional("draft", bool)
     return _summary(
-        await request.tracker.edit(request.item().number, request.author, expected=expected, **fields)
+        await request.tracker.edit(
+            request.item().number, request.author, expected=expected, draft=draft, **fields
+        )
     )
 
 
-async def _triage(labels: bool, request: _Request) -> dict[str, Any]:
-    change = request.tracker.label if labels else request.tracker.assign
-    return _summary(
-        await change(request.item().number, request.author, request.names("add"), request.names("remove"))
-    )
+async def _triage(change: Callable[..., Awaitable[TrackerItem]], request: _Request) -> dict[str, Any]:
+    names = request.names("add"), request.names("remove")
+    return _summary(await change(request.tracker, request.item().number, request.author, *names))
 
 
 async def _comment(request: _Request) -> dict[str, Any]:
@@ -252,8 +258,14 @@ async def _thread_state(request: _Request) -> dict[str, Any]:
 
 async def _review(request: _Request) -> dict[str, Any]:
     verdict, head, text = request.get("verdict", ""), request.optional("head", str), request.get("text", "")
-    await request.tracker.review(request.item().number, request.author, verdict, head, text)
-    return _details(request)
+    target = request.optional("target", str)
+    await request.tracker.review(request.item().number, request.author, verdict, head, text, target=target)
+    return await _details(request)
+
+
+async def _dismiss(request: _Request) -> dict[str, Any]:
+    await request.tracker.dismiss(request.item().number, request.author, request.get("reviewer", ""))
+    return await _details(request)
 
 
 async def _merge(request: _Request) -> dict[str, Any]:
@@ -263,6 +275,8 @@ async def _merge(request: _Request) -> dict[str, Any]:
         head=request.optional("head", str),
         method=request.get("how", MERGE),
         message=request.get("message", ""),
+        target=request.optional("target", str),
+        delete_branch=request.get("delete_branch", False),
     )
     return _summary(merged)
 
@@ -346,13 +360,15 @@ METHODS: Final[Mapping[str, TrackerMethod]] = {
     "tracker.threads": TrackerMethod(_threads, f"{_ITEM} revision state", True),
     "tracker.waiting": TrackerMethod(_waiting, "", True),
     "tracker.open": TrackerMethod(_open, "name kind title body labels assignees"),
-    "tracker.open_patch": TrackerMethod(_open_patch, "name kind source target title body"),
-    "tracker.edit": TrackerMethod(_edit, f"{_ITEM} title body state expected"),
+    "tracker.open_patch": TrackerMethod(_open_patch, "name kind source target title body draft"),
+    "tracker.edit": TrackerMethod(_edit, f"{_ITEM} title body state target draft expected"),
     "tracker.comment": TrackerMethod(_comment, f"{_ITEM} text replace"),
-    "tracker.label": TrackerMethod(partial(_triage, True), f"{_ITEM} add remove"),
-    "tracker.assign": TrackerMethod(partial(_triage, False), f"{_ITEM} add remove"),
-    "tracker.review": TrackerMethod(_review, f"{_ITEM} verdict head text"),
-    "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message"),
+    "tracker.label": TrackerMethod(partial(_triage, Tracker.label), f"{_ITEM} add remove"),
+    "tracker.assign": TrackerMethod(partial(_triage, Tracker.assign), f"{_ITEM} add remove"),
+    "tracker.review": TrackerMethod(_review, f"{_ITEM} verdict head text target"),
+    "tracker.request_review": TrackerMethod(partial(_triage, Tracker.request_review), f"{_ITEM} add remove"),
+    "tracker.dismiss": TrackerMethod(_dismiss, f"{_ITEM} reviewer"),
+    "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message target delete_branch"),
     "tracker.open_thread": TrackerMethod(_open_thread, f"{_ITEM} position revision text"),
     "tracker.reply": TrackerMethod(_reply, f"{_ITEM} thread text"),
     "tracker.thread_state": TrackerMethod(_thread_state, f"{_ITEM} thread state text"),

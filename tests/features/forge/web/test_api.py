@@ -33,7 +33,9 @@ STEPS = {
     "open_thread": {"number": 1, "position": "f:1", "text": "Why?"},
     "reply": {"number": 1, "thread": 1, "text": "So."},
     "thread_state": {"number": 1, "thread": 1, "state": "resolved"},
-    "review": {"number": 1, "verdict": "approve"},
+    "review": {"number": 1, "verdict": "request-changes"},
+    "dismiss": {"number": 1, "reviewer": "ann"},
+    "request_review": {"number": 1, "add": ["bob"]},
     "list": {"kind": "patch"},
     "show": {"number": 1},
     "diff": {"number": 1},
@@ -73,7 +75,7 @@ async def test_each_method_needs_the_rights_of_the_token_and_of_the_repository(t
     at, content = await serve(team, tmp_path), b"caf\xe9\n" * 60_000
     head = await team.commit(team.first, files={b"f": content})
     await team.push("refs/heads/topic", head)
-    await team.forge.change("r", ADMIN, readers=["ann"], writers=["ann"])
+    await team.forge.change("r", ADMIN, readers=["ann"], writers=["ann"], admins=["admin", "ann"])
     reader, elsewhere = await at.personal("r", read=["*"]), await at.personal("e", write=["other"])
     missing, answers = (404, {"errors": ["there is no repository 'r' that you may read"]}), {}
     assert {f"tracker.{method}" for method in (*STEPS, "waiting")} == tracker_rpc.METHODS.keys()

@@ -32,6 +32,7 @@ from aspenfs.features.forge.core.tracker.closing import CLOSING_OPERATIONS, find
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore, head_mark
 from aspenfs.features.forge.core.tracker.items import (
     MERGED,
+    ONTO_MARK,
     OPEN,
     SOURCE_MARK,
     ItemEvent,
@@ -363,7 +364,8 @@ class _Attempt:
             patches = [ledger.item(number) for number in ledger.marked(change.name, head_mark(commit))]
         if merging is not None:
             patches = [ledger.item(merging.number)]
-            if (patches[0].state, patches[0].head) != (OPEN, merging.head):
+            now = patches[0].state, patches[0].head, patches[0].branch, patches[0].is_draft
+            if now != (OPEN, merging.head, merging.branch, merging.is_draft):
                 raise errors.Stale(f"patch {merging.number} has changed meanwhile")
         # No patch can be opened for a branch that does not exist: an admin makes the beginning.
         exempt = change.old == change.new or (change.old is None and settings.may_administer(self._who))
@@ -378,7 +380,7 @@ class _Attempt:
             if reasons := unmet_requirements(settings, rules, patches[0] if patches else None, checks, names):
                 raise self._refusal(change, "; ".join(reasons))
         if patches:
-            self.patches.append(_plan_merged(ledger, self._plan, patches[0], commit, self._who, self._now_ns))
+            self.patches.append(_plan_merged(ledger, self._plan, patches[0], change, self._who, self._now_ns))
 
     def _settle_settings(self, wanted: Mapping[str, Any] | None) -> None:
         """Plans the default branch and the `wanted` settings, which share a row."""
@@ -416,10 +418,14 @@ class _Attempt:
 
 
 def _plan_merged(
-    ledger: IssueStore, plan: TxnBuilder, patch: TrackerItem, commit: str, who: Principal, now_ns: int
+    ledger: IssueStore, plan: TxnBuilder, patch: TrackerItem, change: RefChange, who: Principal, now_ns: int
 ) -> PatchPushResult:
+    onto, commit = ((value or b"").decode(errors="replace") for value in (change.old, change.new))
+    merged = patch._replace(state=MERGED, merged_as=commit).with_mark(
+        ONTO_MARK, onto if onto != commit else ""
+    )
     event = ItemEvent("merged", who.name, now_ns, {"commit": commit})
-    ledger.write(plan, patch, patch._replace(state=MERGED, merged_as=commit), [event])
+    ledger.write(plan, patch, merged, [event])
     return PatchPushResult(patch.ref, patch.number, len(patch.revisions), "merged")
 
 
@@ -451,7 +457,7 @@ async def _mark_contained_patches_merged(
                 break
             repository.settings.check_exists()
             plan = TxnBuilder([repository.same_settings()])
-            pushed = _plan_merged(ledger, plan, ledger.item(numbers[0]), new.decode(), who, now_ns)
+            pushed = _plan_merged(ledger, plan, ledger.item(numbers[0]), change, who, now_ns)
             if (await repository.store.txn(plan.compares, plan.operations)).succeeded:
                 settled.append(pushed)
     return settled

@@ -16,9 +16,11 @@ from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import (
+    DRAFT_MARK,
     KINDS,
     OPEN,
     PATCH,
+    REVIEWERS_MARK,
     SOURCE_MARK,
     STATES,
     ItemComment,
@@ -93,7 +95,8 @@ def index_keys(identity: bytes, item: TrackerItem) -> set[bytes]:
     """Returns the index keys by which listings and pushes find an issue or patch."""
     starts = [rows.LISTED + identity + bytes([listing_of(item.kind, item.state)])]
     if item.kind == PATCH and item.state == OPEN:
-        starts += [_mark_prefix(identity, item.ref, mark) for mark in (head_mark(item.head), *item.marks)]
+        marks = [one for one in item.marks if not one.startswith((DRAFT_MARK, REVIEWERS_MARK))]
+        starts += [_mark_prefix(identity, item.ref, mark) for mark in (head_mark(item.head), *marks)]
     return {start + item.number.to_bytes(4) for start in starts}
 
 
@@ -124,18 +127,23 @@ class IssueStore:
             name = self.repository.settings.name
             raise errors.NotFound(f"{name} has no {kind} {number}: see {item.kind} {number}")
         updated_ns, comment_count, _ = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
+        if item.marks and (asked := item.requested_reviewers):
+            item = item.with_requested_reviewers(self.present_names(item, asked))
         return item._replace(
             comment_count=comment_count, updated_ns=updated_ns, assignees=self.assignees(item)
         )
 
     def assignees(self, stored: TrackerItem) -> tuple[str, ...]:
-        """Returns the present names of a stored item's assignees. They were written with its last event."""
+        return self.present_names(stored, stored.assignees)
+
+    def present_names(self, stored: TrackerItem, people: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns the present names of people in a stored item. They were written with its last event."""
         names = self.repository.former_names
-        if not stored.assignees or not names.latest_ns:
-            return stored.assignees
+        if not people or not names.latest_ns:
+            return people
         event = self.store.get(self.key(rows.EVENT, stored.number) + stored.event_count.to_bytes(4))
         named_ns = ItemEvent(*unpack(event.value)).created_ns if event else stored.created_ns
-        return tuple(sorted({str(names.follow(name, named_ns)) for name in stored.assignees}))
+        return tuple(sorted({str(names.follow(name, named_ns)) for name in people}))
 
     def body(self, number: int) -> str:
         return self._value(rows.BODY, number).decode()

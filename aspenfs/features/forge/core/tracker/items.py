@@ -5,7 +5,7 @@ as `Principal.name`, commits as 40 hex digits. Storage is in `issue_store.py`, p
 `tracker.py`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from aspenfs.features.forge.core.names import HEADS, PATCHES
@@ -37,6 +37,9 @@ RESOLVED: Final = "resolved"
 THREAD_STATES: Final = (OPEN, RESOLVED)
 
 SOURCE_MARK: Final = "source "  # and the name of the branch that a patch follows
+DRAFT_MARK: Final = "draft "
+REVIEWERS_MARK: Final = "reviewers "  # and the names of those who are asked for a review, with commas
+ONTO_MARK: Final = "onto "  # and the tip of the branch just before the merge
 
 # These precede the names of imported people. No local user's name begins with them.
 IMPORTED: Final = "gitea:"
@@ -44,7 +47,7 @@ MIGRATED: Final = "migrated:"  # from another forge into Gitea
 
 
 class PatchRevision(NamedTuple):
-    """One pushed version of a patch. `base` is the branch's tip at that time; the diff is `base...commit`."""
+    """One pushed version of a patch. `base` is the branch's tip at that time (see `shown_revision`)."""
 
     number: int
     commit: str
@@ -54,7 +57,7 @@ class PatchRevision(NamedTuple):
 
 
 class Review(NamedTuple):
-    """A reviewer's latest verdict on a patch. It counts only while `commit` is the head of the patch.
+    """A reviewer's latest verdict on a patch. An approval counts only while `commit` is its head.
 
     `uid` and `names` are stored so that the policy at the time of the merge can decide whether it counts.
     """
@@ -88,7 +91,7 @@ class TrackerItem(NamedTuple):
     revisions: tuple[PatchRevision, ...] = ()
     reviews: tuple[Review, ...] = ()
     merged_as: str = ""  # the tip of the branch after the merge
-    marks: tuple[str, ...] = ()  # keys by which a later push finds the patch (`patch_push.py`)
+    marks: tuple[str, ...] = ()  # keys by which a push finds the patch (`patch_push.py`), and each *_MARK
     comment_count: int = 0
     updated_ns: int = 0
 
@@ -104,7 +107,34 @@ class TrackerItem(NamedTuple):
     @property
     def source(self) -> str:
         """The branch whose pushes become revisions of the patch, without refs/heads/; or empty."""
-        return next((one.removeprefix(SOURCE_MARK) for one in self.marks if one.startswith(SOURCE_MARK)), "")
+        return self.mark(SOURCE_MARK)
+
+    @property
+    def is_draft(self) -> bool:
+        return bool(self.mark(DRAFT_MARK))
+
+    @property
+    def requested_reviewers(self) -> tuple[str, ...]:
+        return tuple(filter(None, self.mark(REVIEWERS_MARK).split(",")))
+
+    @property
+    def standing_reviews(self) -> list[Review]:
+        """The approvals of the head, and the requests for changes to any revision."""
+        return [one for one in self.reviews if one.commit == self.head or one.verdict == REQUEST_CHANGES]
+
+    def mark(self, kind: str) -> str:
+        return next((one.removeprefix(kind) for one in self.marks if one.startswith(kind)), "")
+
+    def with_mark(self, kind: str, value: str) -> "TrackerItem":
+        """Returns the patch with that mark replaced, or removed if `value` is empty."""
+        others = tuple(one for one in self.marks if not one.startswith(kind))
+        return self._replace(marks=(*others, kind + value) if value else others)
+
+    def with_draft(self, is_draft: bool) -> "TrackerItem":
+        return self.with_mark(DRAFT_MARK, "yes" if is_draft else "")
+
+    def with_requested_reviewers(self, names: Iterable[str]) -> "TrackerItem":
+        return self.with_mark(REVIEWERS_MARK, ",".join(sorted(names)))
 
     @property
     def own_refs(self) -> dict[bytes, bytes]:
@@ -187,7 +217,8 @@ class ItemEvent(NamedTuple):
     opened, closed, reopened, edited (the body); retitled: old, new; labeled, assigned: added, removed (names,
     separated by ", "); revised: revision, commit; reviewed: verdict, commit; merged: commit;
     comment-edited: comment; thread-opened: thread, path, side, line; thread-resolved, thread-reopened:
-    thread; linked: source. If a commit has closed an issue, closed has: commit.
+    thread; linked: source; drafted, ready; retargeted: old, new; review-requested, review-unrequested:
+    reviewers; review-dismissed: reviewer. If a commit has closed an issue, closed has: commit.
     """
 
     action: str

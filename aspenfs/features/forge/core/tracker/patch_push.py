@@ -39,10 +39,11 @@ from aspenfs.features.forge.core.validation import (
     check_line,
     check_text,
 )
+from aspenfs.state_machine import levels
 
 REVISIONS_MAX: Final = 200
 SEARCHED_COMMITS_MAX: Final = 1_000  # of a push, for the heads of open patches
-OPTIONS: Final = ("patch", "topic", "title", "description")
+OPTIONS: Final = ("patch", "topic", "title", "description", "draft")
 _CHANGE_ID: Final = re.compile(r"^Change-Id: *(\S{1,100}) *$", re.MULTILINE | re.IGNORECASE)
 _AUTHOR: Final = re.compile(rb"^author .*", re.MULTILINE)
 
@@ -94,11 +95,15 @@ class PatchPush:
         ]:
             name, _, value = option.partition("=")
             check = check_text if check_choice("push option", name, OPTIONS) == "description" else check_line
-            self._options[name] = check(name, value)
+            self._options[name] = (
+                check_choice(name, value or "yes", ("yes", "no")) if name == "draft" else check(name, value)
+            )
 
     async def plan(self, plan: TxnBuilder, now_ns: int) -> tuple[list[RefChange], PatchPushResult]:
         """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher."""
         repository, author, commit = self._repository, self._who.name, self._commit.decode()
+        if (draft := self._options.get("draft")) == "yes":
+            await repository.store.require_level(levels.DRAFTS)
         base = repository.refs.get(self._ref)
         if self._trial and (pending := self._trial(self._ref)) and pending.old == base:
             base = pending.new or base
@@ -132,6 +137,9 @@ class PatchPush:
                 events.append(ItemEvent("retitled", author, now_ns, {"old": former.title, "new": item.title}))
             if body not in (None, self._issues.body(item.number)):
                 events.append(ItemEvent("edited", author, now_ns, {}))
+        if draft and item.is_draft != (draft == "yes"):
+            item = item.with_draft(draft == "yes")
+            events.append(ItemEvent("drafted" if item.is_draft else "ready", author, now_ns, {}))
         changes = []
         if self._source and item.source != self._source:
             item = item._replace(marks=(*item.marks, *marks.values()))

@@ -6,16 +6,20 @@ diff of the two versions of the file, so a push does no work for threads.
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitOutput, GitRunner
-from aspenfs.features.forge.core.history import EMPTY_TREE, GitHistory, Rebase
+from aspenfs.features.forge.core.history import GitHistory, Rebase
+from aspenfs.features.forge.core.names import OBJECT_ID
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import CONTEXT_CHARS_MAX, CONTEXT_LINES
 from aspenfs.features.forge.core.tracker.items import (
     NEW,
     OLD,
+    ONTO_MARK,
+    OPEN,
     SIDES,
     LineAnchor,
     LinePosition,
@@ -23,6 +27,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
+from aspenfs.features.forge.core.trial_merge import EMPTY_TREE, TrialMerge, try_merge
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.limits import KIB, MIB
 
@@ -38,6 +43,7 @@ class ComparedCommits(NamedTuple):
     old: bytes
     new: bytes
     rebase: Rebase | None
+    merge: TrialMerge | None = None
 
 
 def parse_position(text: str) -> LinePosition:
@@ -62,25 +68,69 @@ class PatchChanges:
     """Compares the revisions of patches. It needs git on the host, like the diffs of `GitHistory`."""
 
     def __init__(self, repository: Repository, git: GitRunner) -> None:
-        self._repository, self._history = repository, GitHistory(repository, git)
+        self._repository, self._git, self._history = repository, git, GitHistory(repository, git)
+
+    def shown_revision(self, patch: TrackerItem, number: int | None = None) -> PatchRevision:
+        """Returns a revision like `revision_of`. The latest one gets the commit that it would be merged into
+        now, or that it was merged into, as its base.
+        """
+        revision = revision_of(patch, number)
+        tip = self._repository.refs.get(patch.ref) if patch.state == OPEN else patch.mark(ONTO_MARK).encode()
+        if revision == patch.revisions[-1] and tip and OBJECT_ID.fullmatch(tip):
+            return revision._replace(base=tip.decode())
+        return revision
 
     async def fork(self, revision: PatchRevision) -> bytes:
-        """Returns the old side of a revision's diff: its merge base, or the empty tree if it has none."""
+        """Returns a revision's merge base, or the empty tree if it has none."""
         base, head = [await self._history.commit(one.encode()) for one in (revision.base, revision.commit)]
         return await self._history.merge_base(base, head) or EMPTY_TREE
 
     async def compared(self, revision: PatchRevision, since: PatchRevision | None = None) -> ComparedCommits:
-        """Returns the sides of a revision's diff: against its branch, or against the revision `since`."""
+        """Returns the sides of a revision's diff: against the revision `since`, or else its base and the
+        trial merge into that. If there can be no merge, they are the merge base and the revision.
+        """
         fork, new = await self.fork(revision), revision.commit.encode()
         if since is None:
+            if fork != (tip := revision.base.encode()):
+                with suppress(errors.NotSupported):
+                    if (trial := await try_merge(self._git, self._repository, tip, new)).tree:
+                        return ComparedCommits(tip, new, None, trial)
             return ComparedCommits(fork, new, None)
         former = await self.fork(since)
         is_rebased = former != fork and EMPTY_TREE not in (former, fork)
         return ComparedCommits(since.commit.encode(), new, (former, fork) if is_rebased else None)
 
     async def diff(self, revision: PatchRevision, since: PatchRevision | None = None) -> GitOutput:
-        old, new, rebase = await self.compared(revision, since)
-        return await self._history.diff(old, new, rebase=rebase)
+        old, new, rebase, merge = await self.compared(revision, since)
+        return await self._history.diff(old, new, rebase=rebase, merge=merge)
+
+    async def translate(
+        self, position: LinePosition, merge: TrialMerge | None, *, to_revision: bool = False
+    ) -> LinePosition | None:
+        """Returns the position that a line of a revision has in the diff of its trial merge, or the reverse.
+        It is None if the line is not there.
+        """
+        if merge is None:
+            return position
+        history, (path, side, line) = self._history, position
+        if b"\0" in path or len(path) > PATH_BYTES_MAX:
+            return None
+        fork = await history.merge_base(await history.commit(merge.tip), await history.commit(merge.head))
+        own, merged = (fork, merge.head), (merge.tip, merge.tree)
+        source, goal = (merged, own) if to_revision else (own, merged)
+        if side == OLD:
+            path = next(
+                (old for old, new in (await history.renames(*source, merge)).items() if new == path), path
+            )
+        origin, target = source[side == NEW], goal[side == NEW]
+        moved = (await history.renames(origin, target, merge)).get(path, path)
+        try:
+            line = await history.follow_line(origin + b":" + path, target + b":" + moved, line, merge)
+        except errors.TooLarge:
+            return None
+        if side == OLD:
+            moved = (await history.renames(*goal, merge)).get(moved, moved)
+        return LinePosition(moved, side, line) if line else None
 
     async def anchor(self, revision: PatchRevision, position: LinePosition) -> LineAnchor:
         """Returns the anchor for a new thread. Raises InvalidArgument unless the revision has such a line."""

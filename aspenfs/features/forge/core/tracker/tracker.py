@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.branch_protection import (
     CHECK_STATES,
+    IS_DRAFT,
     CheckResult,
     checks_key,
     counting,
@@ -29,6 +30,7 @@ from aspenfs.features.forge.core.names import FOR, HEADS, REF_BYTES_MAX, printab
 from aspenfs.features.forge.core.policy import CHECKS_MAX, check_check_name
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
+from aspenfs.features.forge.core.refs.mirrored import check_not_mirrored
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repository import Repository
@@ -61,9 +63,12 @@ MERGE_ATTEMPTS_MAX: Final = 20  # each runs git and stores a pack
 
 
 class Merger(Protocol):
+    async def check(self, repository: Repository, tip: str, head: str) -> None:
+        """Raises what `check_whole` and `merge` would raise. It stores nothing, and caches its findings."""
+
     async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
-        """Raises InvalidArgument if an object of `tip..head` is missing. A host without git skips
-        the check.
+        """Raises InvalidArgument if an object or LFS object of the patch is missing. A host without git
+        skips the check.
         """
 
     async def merge(
@@ -147,7 +152,14 @@ class Tracker(IssueStore):
         return self.item(item.number)
 
     async def open_patch(
-        self, who: Principal, source: str, target: str = "", title: str | None = None, body: str | None = None
+        self,
+        who: Principal,
+        source: str,
+        target: str = "",
+        title: str | None = None,
+        body: str | None = None,
+        *,
+        draft: bool = False,
     ) -> TrackerItem:
         """Opens a patch that follows the branch `source`, for `target` or else the default branch. Title and
         body default to the message of the newest commit. If such a patch is open, it is updated instead.
@@ -163,7 +175,7 @@ class Tracker(IssueStore):
         )
         if origin == goal:
             raise errors.InvalidArgument(f"{source} is the target itself: propose another branch")
-        given = {"title": title, "description": body}
+        given = {"title": title, "description": body, "draft": "yes" if draft else None}
         options = [f"{name}={value}" for name, value in given.items() if value is not None]
         await self.store.require_level(levels.REVIEWS)
         change = RefChange(FOR + goal.removeprefix(HEADS), None, self.repository.refs.get(origin))
@@ -188,19 +200,28 @@ class Tracker(IssueStore):
         title: str | None = None,
         body: str | None = None,
         state: str | None = None,
+        target: str | None = None,
+        draft: bool | None = None,
         expected: Mapping[str, str] | None = None,
     ) -> TrackerItem:
         """Sets the given fields of an issue or patch. Raises Stale if a field no longer has its `expected`
-        value.
+        value. Only open patches take `target` and `draft`, which need `levels.DRAFTS`.
         """
         title = None if title is None else check_line("title", title)
         body = None if body is None else check_text("body", body)
         state = None if state is None else check_choice("state", state, (OPEN, CLOSED))
+        if target is not None or draft:
+            await self._require_drafts(number, who)
 
         def build(plan: TxnBuilder) -> None:
             former, events = self.item(number), []
-            self._require(self.may_edit(former, who), who, "is neither its author nor a writer")
-            now = {"title": former.title, "body": self.body(number), "state": former.state}
+            self._check_editor(former, who)
+            now = {
+                "title": former.title,
+                "body": self.body(number),
+                "state": former.state,
+                "target": former.branch,
+            }
             for field, value in (expected or {}).items():
                 if now[check_choice("expected", field, list(now))] != check_text(field, value):
                     raise errors.Stale(f"the {field} of {former.kind} {number} has changed: read it again")
@@ -209,6 +230,12 @@ class Tracker(IssueStore):
                 events.append(self._event("retitled", who, old=former.title, new=item.title))
             if body not in (None, now["body"]):
                 events.append(self._event("edited", who))
+            if target is not None and (branch := self._target(target)) != self._open_patch(number).branch:
+                item = self._retargeted(plan, item, branch)
+                events.append(self._event("retargeted", who, old=former.branch, new=branch))
+            if draft is not None and draft != self._open_patch(number).is_draft:
+                item = item.with_draft(draft)
+                events.append(self._event("drafted" if draft else "ready", who))
             if item.state != former.state:
                 if former.state == MERGED:
                     raise errors.InvalidArgument(f"patch {number} is merged, and stays so")
@@ -226,6 +253,30 @@ class Tracker(IssueStore):
             with suppress(errors.InvalidArgument, errors.NotPermitted, errors.TooLarge, errors.Stale):
                 await self.open_patch(who, item.source, item.branch)
         return self.item(number)
+
+    def _check_editor(self, item: TrackerItem, who: Principal) -> None:
+        self._require(self.may_edit(item, who), who, "is neither its author nor a writer")
+
+    async def _require_drafts(self, number: int, who: Principal) -> None:
+        """Raises the feature level, which cannot be undone, but only for a user who may edit the patch."""
+        await self.store.barrier()
+        self._check_reader(who)
+        self._check_editor(self._open_patch(number), who)
+        await self.store.require_level(levels.DRAFTS)
+
+    def _target(self, given: str) -> str:
+        ref = self.branch_ref(HEADS + check_line("target", given, REF_BYTES_MAX).encode())
+        return check_text("target", ref.removeprefix(HEADS).decode(errors="surrogateescape"))
+
+    def _retargeted(self, plan: TxnBuilder, patch: TrackerItem, branch: str) -> TrackerItem:
+        """Returns the patch for another branch, without its approvals: they were given for another diff."""
+        if branch == patch.source:
+            raise errors.InvalidArgument(f"{branch} is the patch's own branch: choose another target")
+        objections = tuple(one for one in patch.reviews if one.verdict != items.APPROVE)
+        patch = patch._replace(branch=branch, reviews=objections)
+        if patch.source:
+            self.check_may_follow(plan, patch)
+        return patch
 
     def _require_refs(self, plan: TxnBuilder, patch: TrackerItem) -> None:
         if not all(map(self.repository.refs.get, patch.own_refs)):
@@ -367,30 +418,83 @@ class Tracker(IssueStore):
     # --- reviews and checks ---
 
     async def review(
-        self, number: int, who: Principal, verdict: str, commit: str | None = None, text: str = ""
+        self,
+        number: int,
+        who: Principal,
+        verdict: str,
+        commit: str | None = None,
+        text: str = "",
+        *,
+        target: str | None = None,
     ) -> TrackerItem:
-        """Sets the user's verdict on a patch. Raises Stale if the reviewed `commit` is no longer its head."""
+        """Sets the user's verdict on a patch, which answers a request for their review. Raises Stale if the
+        reviewed `commit` is no longer its head, or `target` no longer its branch.
+        """
         verdict, text = check_choice("verdict", verdict, items.VERDICTS), check_text("comment", text)
 
         def build(plan: TxnBuilder) -> None:
-            nonlocal commit
-            former = self._open_patch(number, None if verdict == items.WITHDRAW else commit)
-            commit = former.head  # a later attempt must not approve a later revision
+            nonlocal commit, target
+            former = self._open_patch(number, None if verdict == items.WITHDRAW else commit, target)
+            commit, target = former.head, former.branch  # a later attempt must not approve a later revision
             event = self._event("reviewed", who, verdict=verdict, commit=commit)
             reviews = [one for one in former.reviews if not who.was(one.author, one.created_ns)]
+            asked = set(former.requested_reviewers)
             if verdict != items.WITHDRAW:
+                asked -= who.names
                 if len(reviews) >= REVIEWS_MAX:
-                    reviews = [one for one in reviews if one.commit == commit]
+                    counted = self.counting(former)
+                    reviews = [one for one in reviews if one.commit == commit or one in counted]
                 if len(reviews) >= REVIEWS_MAX:
                     raise errors.TooLarge(f"patch {number} has {REVIEWS_MAX} reviews: write a comment")
                 names = tuple(sorted(who.names))
                 reviews.append(Review(who.name, verdict, commit, event.created_ns, who.uid, names))
             if tuple(reviews) != former.reviews or text.strip():
-                self.write(plan, former, former._replace(reviews=tuple(reviews)), [event])
+                patch = former._replace(reviews=tuple(reviews)).with_requested_reviewers(asked)
+                self.write(plan, former, patch, [event])
             if text.strip():
                 key = self.key(rows.COMMENT, number) + self._entropy.random_bytes(COMMENT_ID_BYTES)
                 comment = ItemComment(0, who.name, text, event.created_ns, 0, verdict, commit)
                 self.write_comment(plan, number, key, comment)
+
+        await self._commit(who, build)
+        return self.item(number)
+
+    async def dismiss(self, number: int, who: Principal, reviewer: str) -> TrackerItem:
+        """Lifts a reviewer's request for changes. Only admins may."""
+
+        def build(plan: TxnBuilder) -> None:
+            self.repository.settings.check_admin(who, "dismiss a request for changes")
+            former, lifted = self._open_patch(number), (reviewer, items.REQUEST_CHANGES)
+            reviews = tuple(one for one in former.reviews if (one.author, one.verdict) != lifted)
+            if reviews == former.reviews:
+                raise errors.InvalidArgument(f"{reviewer!r:.100} requests no changes to patch {number}")
+            event = self._event("review-dismissed", who, reviewer=reviewer)
+            self.write(plan, former, former._replace(reviews=reviews), [event])
+
+        await self._commit(who, build)
+        return self.item(number)
+
+    async def request_review(
+        self, number: int, who: Principal, add: Sequence[str] = (), remove: Sequence[str] = ()
+    ) -> TrackerItem:
+        """Asks users or @groups for a review, or takes that back. It needs `levels.DRAFTS`."""
+        if add:
+            await self._require_drafts(number, who)
+
+        def build(plan: TxnBuilder) -> None:
+            former = self._open_patch(number)
+            self._check_editor(former, who)
+            old, new = (
+                {*former.requested_reviewers},
+                {*_names("reviewer", former.requested_reviewers, add, remove)},
+            )
+            events = [
+                self._event(action, who, reviewers=", ".join(sorted(names)))
+                for action, names in (("review-requested", new - old), ("review-unrequested", old - new))
+                if names
+            ]
+            if events:
+                self.write(plan, former, former.with_requested_reviewers(new), events)
 
         await self._commit(who, build)
         return self.item(number)
@@ -443,17 +547,34 @@ class Tracker(IssueStore):
 
     # --- merging ---
 
+    async def status(self, patch: TrackerItem) -> list[str]:
+        """Returns all reasons why the patch cannot be merged now: `obstacles`, and that of a trial merge."""
+        reasons, tip = self.obstacles(patch), self._tip(patch)
+        if patch.state == OPEN and tip is not None and self._merger is not None:
+            try:
+                await self._merger.check(self.repository, tip.decode(), patch.head)
+            except errors.InvalidArgument as error:
+                reasons.append(str(error))
+            except errors.AspenError as error:  # the patch can still be read and reviewed
+                reasons.append(f"the merge could not be tried: {error}")
+        return reasons
+
     def obstacles(self, patch: TrackerItem) -> list[str]:
-        """Returns the reasons why the patch cannot be merged now. Only `merge` detects conflicts."""
+        """Returns the reasons against a merge that are known without running git."""
         if patch.state != OPEN:
             return [f"it is {patch.state}"]
         if self._tip(patch) is None:
             return [f"the branch {patch.branch} does not exist"]
+        try:
+            check_not_mirrored(self.repository, patch.ref)
+        except errors.NotPermitted as error:
+            return [str(error)]
         settings = self.repository.settings
         rules = rules_of(self.repository, settings, patch.ref)
-        return unmet_requirements(
+        unmet = unmet_requirements(
             settings, rules, patch, self.checks(patch.head), self.repository.former_names
         )
+        return [IS_DRAFT, *unmet] if patch.is_draft and IS_DRAFT not in unmet else unmet
 
     def may_merge(self, patch: TrackerItem, who: Principal) -> bool:
         """Returns whether the user may change the patch's target branch, regardless of approvals
@@ -473,11 +594,13 @@ class Tracker(IssueStore):
         head: str | None = None,
         method: str = items.MERGE,
         message: str = "",
+        target: str | None = None,
+        delete_branch: bool = False,
     ) -> TrackerItem:
-        """Moves the branch and marks the patch as merged, in one transaction.
+        """Moves the branch, marks the patch as merged and deletes its source if asked, in one transaction.
 
-        Raises Stale if `head` is no longer the patch's head, and InvalidArgument if the patch conflicts with
-        the branch.
+        Raises Stale if `head` is no longer the patch's head or `target` its branch, and InvalidArgument if
+        the patch conflicts with the branch.
         """
         method, message = check_choice("method", method, items.METHODS), check_text("message", message)
         await self.store.barrier()
@@ -486,21 +609,44 @@ class Tracker(IssueStore):
             f"the branch moved {MERGE_ATTEMPTS_MAX} times during the merge: try again", MERGE_ATTEMPTS_MAX
         )
         while retry.attempt():
-            patch = self._open_patch(number, head)
-            head, tip = patch.head, self._tip(patch)
+            patch = self._open_patch(number, head, target)
+            head, target, tip = patch.head, patch.branch, self._tip(patch)
             self._check_merger(patch, who)
             if tip is None:
                 raise errors.InvalidArgument(f"patch {number}: the branch {patch.branch} does not exist")
+            deletion = self._deletion(patch) if delete_branch else []
             change = RefChange(patch.ref, tip, await self._merged_tip(patch, tip, who, method, message))
             try:
                 await change_refs(
-                    self.repository, [change], who, self._clock.time_ns(), merging=patch, closes=True
+                    self.repository,
+                    [change, *deletion],
+                    who,
+                    self._clock.time_ns(),
+                    merging=patch,
+                    closes=True,
                 )
             except errors.Stale:
                 self._check_reader(who)
                 continue
             await self.store.committed(self.store.revision)
             return self.item(number)
+
+    def _deletion(self, patch: TrackerItem) -> list[RefChange]:
+        """Returns the deletion of the patch's source branch, if any. `change_refs` checks the policy."""
+        ref = HEADS + patch.source.encode()
+        if (value := self.repository.refs.get(ref)) is None:
+            return []
+        if ref in symbolic_ref_chain(self.repository, b"HEAD"):
+            reason = "it is the default branch"
+        elif value != patch.head.encode():
+            reason = "it is not at the patch's head"
+        elif others := {*self.following(patch.source), *self.marked(ref, limit=1)} - {patch.number}:
+            reason = f"patch {min(others)} needs it"
+        else:
+            return [RefChange(ref, value, None)]
+        raise errors.InvalidArgument(
+            f"{patch.source} cannot be deleted, as {reason}: merge without deleting it"
+        )
 
     async def _merged_tip(
         self, patch: TrackerItem, tip: bytes, who: Principal, method: str, message: str
@@ -510,7 +656,7 @@ class Tracker(IssueStore):
             return tip
         if reasons := self.obstacles(patch):  # spares the work; `change_refs` decides
             raise errors.NotPermitted(f"patch {patch.number} cannot be merged: {'; '.join(reasons)}")
-        if self._merger is not None:  # by path only the contributor's own git has checked that
+        if self._merger is not None:
             await self._merger.check_whole(repository, tip.decode(), patch.head)
         if not squash and await is_ancestor(repository, tip, head):
             return head
@@ -533,7 +679,7 @@ class Tracker(IssueStore):
         tip = self.repository.refs.get(patch.ref)
         return None if tip is None or tip.startswith(SYMBOLIC) else tip
 
-    def _open_patch(self, number: int, head: str | None) -> TrackerItem:
+    def _open_patch(self, number: int, head: str | None = None, target: str | None = None) -> TrackerItem:
         patch = self.item(number, PATCH)
         if patch.state != OPEN:
             raise errors.InvalidArgument(f"patch {number} is {patch.state}")
@@ -541,6 +687,8 @@ class Tracker(IssueStore):
             raise errors.Stale(
                 f"the head of patch {number} is {patch.head[:12]}, not {head[:12]}: read it again"
             )
+        if target not in (None, patch.branch):
+            raise errors.Stale(f"patch {number} is for {patch.branch}, not {target!r:.100}: read it again")
         return patch
 
 

@@ -107,14 +107,16 @@ class WaitingIndex:
             return any(allows(some, who) if some else settings.may_write(who) for some in lists or [()])
 
         for count, (item, authors, open_threads) in enumerate(summaries, 1):
-            current = {one.author: one.verdict for one in item.reviews if one.commit == item.head}
-            objectors = tuple(author for author, verdict in current.items() if verdict == REQUEST_CHANGES)
+            objections = [one for one in item.reviews if one.verdict == REQUEST_CHANGES]
+            objectors = tuple(one.author for one in objections)
+            is_asked = not who.names.isdisjoint(issues.present_names(item, item.requested_reviewers))
             groups = [ASSIGNED] if name in issues.assignees(item) else []
             reviewed = {one.commit for one in item.reviews if was(one.author, one.created_ns)}
             if any(was(*author) for author in authors):
-                groups += [MEND] if objectors or open_threads else []
-            elif item.kind == PATCH and item.head not in reviewed:
-                groups += [REVIEW] if reviewed or is_reviewer(item.ref) else []
+                groups += [MEND] if open_threads or any(one.commit == item.head for one in objections) else []
+            elif item.kind == PATCH and item.head not in reviewed and not item.is_draft:
+                is_asked = is_asked or bool(reviewed) or is_reviewer(item.ref)
+            groups += [REVIEW] if is_asked else []
             for group in groups:
                 since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
                 facts = item.number, item.kind, item.title, item.author, since_ns
@@ -151,7 +153,7 @@ class WaitingIndex:
         if item is not None and item.state == OPEN and (item.kind == PATCH or item.assignees):
             threads = self._store.range(rows.THREAD + item_id, prefix_end(rows.THREAD + item_id))
             summaries[number] = _Summary(
-                item._replace(revisions=item.revisions[-1:], labels=(), marks=()),
+                item._replace(revisions=item.revisions[-1:], labels=()),
                 frozenset((one.author, one.created_ns) for one in item.revisions),
                 sum(read_thread(row.value).state == OPEN for _, row in threads),
             )

@@ -14,7 +14,7 @@ from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.tracker import items
 from aspenfs.features.forge.core.tracker.revisions import parse_position
-from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX, check_line
+from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX, check_choice, check_line
 from aspenfs.features.forge.tree.browse.base import BrowseContext
 
 _COMMAND: Final = re.compile(r"(\S+)(?: +(\S+))?")
@@ -134,7 +134,24 @@ class ItemTextField(ItemField):
 
     async def store(self, who: Principal, text: str, base: str) -> str:
         text = check_line(self._name, text) if self.is_line else text
-        await self.view.tracker.edit(self.number, who, expected={self._name: base}, **{self._name: text})
+        await self.view.tracker.edit(
+            self.number, who, draft=None, expected={self._name: base}, **{self._name: text}
+        )
+        return text
+
+
+class TargetField(ItemTextField):
+    def base(self) -> str:
+        return self.item.branch
+
+
+class DraftField(ItemTextField):
+    def base(self) -> str:
+        return "yes" if self.item.is_draft else "no"
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        text = check_choice("draft", check_line("draft", text), ("yes", "no"))
+        await self.view.tracker.edit(self.number, who, draft=text == "yes")
         return text
 
 
@@ -171,7 +188,8 @@ class NewThreadField(ItemField):
         if saved[1:] == [str(position)]:
             await tracker.edit_comment(self.number, int(saved[0]), who, text)
             return base
-        anchor = await self.view.changes.anchor(self.item.revisions[int(place)], position)
+        revision = self.view.changes.shown_revision(self.item, self.item.revisions[int(place)].number)
+        anchor = await self.view.changes.anchor(revision, position)
         return f"{place} {(await tracker.open_thread(self.number, who, anchor, text)).number} {position}"
 
 
@@ -212,19 +230,21 @@ class CommentField(ItemField):
 class PatchCommandField(ItemField):
     """A field that takes a one-word command for a patch, optionally followed by the id of the expected head.
 
-    Without an id, the command applies to the head at the time of open(2).
+    Without an id, the command applies to the head at the time of open(2). The target must not have changed.
     """
 
     is_line = True
 
     def base(self) -> str:
-        return self.item.head
+        return f"{self.item.head} {self.item.branch}"
 
-    def parse(self, text: str, base: str, words: tuple[str, ...]) -> tuple[str, str]:
+    def parse(self, text: str, base: str, words: tuple[str, ...]) -> tuple[str, str, str | None]:
+        """Returns the command, and the head and target that it is meant for."""
+        head, _, target = base.partition(" ")
         matched = _COMMAND.fullmatch(text.strip())
         if matched is None or matched[1] not in words:
             raise errors.InvalidArgument(f"write one of {', '.join(words)}; the id of the head may follow")
-        return matched[1], matched[2] or base
+        return matched[1], matched[2] or head, target or None
 
 
 class VerdictField(PatchCommandField):
@@ -236,18 +256,30 @@ class VerdictField(PatchCommandField):
         return "".join(f"{one.verdict}\n" for one in self.item.reviews if one.author == self._reviewer)
 
     def check(self, who: Principal) -> None:
+        if not self.view.settings.may_administer(who):
+            self._check_own(who)
+
+    def _check_own(self, who: Principal) -> None:
         if who.name != self._reviewer:
             raise errors.NotPermitted(f"this is the verdict of {self._reviewer}: write reviews/me/verdict")
 
     async def store(self, who: Principal, text: str, base: str) -> str:
-        await self.view.tracker.review(self.number, who, *self.parse(text, base, items.VERDICTS))
+        verdict, head, target = self.parse(text, base, (*items.VERDICTS, "dismiss"))
+        if verdict == "dismiss":
+            await self.view.tracker.dismiss(self.number, who, self._reviewer)
+        else:
+            self._check_own(who)
+            await self.view.tracker.review(self.number, who, verdict, head, target=target)
         return base
 
 
 class MergeCommandField(PatchCommandField):
     async def store(self, who: Principal, text: str, base: str) -> str:
-        method, head = self.parse(text, base, items.METHODS)
-        await self.view.tracker.merge(self.number, who, head=head, method=method)
+        text, deletes = re.subn(r" delete-branch(?!\S)", "", text)
+        method, head, target = self.parse(text, base, items.METHODS)
+        await self.view.tracker.merge(
+            self.number, who, head=head, method=method, target=target, delete_branch=bool(deletes)
+        )
         return base
 
 

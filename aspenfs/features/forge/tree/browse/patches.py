@@ -15,12 +15,19 @@ from aspenfs.features.forge.tree.browse.commits import complete_output, time_of
 from aspenfs.features.forge.tree.browse.editable_directory import EditableDirectory
 from aspenfs.features.forge.tree.browse.fields import (
     CheckResultField,
+    DraftField,
     EditableField,
     MergeCommandField,
     NewPatchField,
+    TargetField,
     VerdictField,
 )
-from aspenfs.features.forge.tree.browse.issues import ItemDirectory, ItemListDirectory, ItemNode
+from aspenfs.features.forge.tree.browse.issues import (
+    ItemDirectory,
+    ItemListDirectory,
+    ItemNode,
+    LabelsDirectory,
+)
 from aspenfs.features.forge.tree.browse.revisions import ByCommitDirectory
 from aspenfs.features.forge.tree.browse.slugs import file_name, from_file_name
 from aspenfs.features.forge.tree.browse.threads import ThreadsDirectory
@@ -47,7 +54,12 @@ class PatchesDirectory(ItemListDirectory):
 
 class PatchDirectory(ItemDirectory):
     def fields(self) -> Mapping[bytes, EditableField]:
-        return {**super().fields(), b"ctl": MergeCommandField(self.view, self.number)}
+        return {
+            **super().fields(),
+            b"base": TargetField(self.view, self.number, "target"),
+            b"ctl": MergeCommandField(self.view, self.number),
+            b"draft": DraftField(self.view, self.number, "draft"),
+        }
 
     def others(self) -> Mapping[bytes, Callable[[], ForgeNode]]:
         view, patch = self.view, self.item
@@ -57,17 +69,32 @@ class PatchDirectory(ItemDirectory):
 
         return {
             **super().others(),
-            b"base": lambda: self.line("base", patch.branch),
             b"checks": lambda: link(f"../../checks/{patch.head}"),
             b"diff": lambda: link(f"revisions/{patch.revisions[-1].number}/diff"),
             b"head": lambda: self.line("head", patch.head),
+            b"reviewers": lambda: ReviewersDirectory(view, patch.number),
             b"reviews": lambda: ReviewsDirectory(view, patch.number),
             b"revisions": lambda: RevisionsDirectory(view, patch.number),
             **({b"source": lambda: self.line("source", patch.source)} if patch.source else {}),
-            b"status": lambda: self.line("status", "\n".join(view.tracker.obstacles(patch)) or "ready"),
+            b"status": lambda: ComputedFile(view, (self.key, "status"), self._status, patch.created_ns),
             b"threads": lambda: ThreadsDirectory(view, patch.number),
             b"tree": lambda: link(f"../../commits/{patch.head}/tree"),
         }
+
+    async def _status(self) -> bytes:
+        return "".join(
+            f"{line}\n" for line in await self.view.tracker.status(self.item) or ["ready"]
+        ).encode()
+
+
+class ReviewersDirectory(LabelsDirectory):
+    """The users and groups that are asked for a review."""
+
+    async def names(self) -> Sequence[bytes]:
+        return [name.encode() for name in self.item.requested_reviewers]
+
+    async def _change(self, caller: Caller, add: Sequence[str], remove: Sequence[str]) -> None:
+        await self.view.tracker.request_review(self.number, self.view.who(caller), add, remove)
 
 
 class RevisionsDirectory(ItemNode):
@@ -103,12 +130,16 @@ class RevisionDirectory(ItemNode):
 
     async def _changes(self, revision: PatchRevision, name: bytes) -> bytes:
         compare = self.view.history.diff if name == b"diff" else self.view.history.stat
-        return await complete_output(
-            compare(await self.view.changes.fork(revision), revision.commit.encode())
-        )
+        old, new, _, merge = await self.view.changes.compared(self._shown(revision))
+        return await complete_output(compare(old, new, merge=merge))
+
+    def _shown(self, revision: PatchRevision) -> PatchRevision:
+        return self.view.changes.shown_revision(self.item, revision.number)
 
     async def _interdiff(self, former: PatchRevision | None, revision: PatchRevision) -> bytes:
-        return await complete_output(self.view.changes.diff(revision, former)) if former else b""
+        if former is None:
+            return b""
+        return await complete_output(self.view.changes.diff(self._shown(revision), self._shown(former)))
 
     async def _range_diff(self, former: PatchRevision | None, revision: PatchRevision) -> bytes:
         if former is None:

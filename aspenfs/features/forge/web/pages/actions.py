@@ -1,7 +1,7 @@
 """Handles the forms on the page of an issue or patch. The tracker checks the permissions.
 
-Each form includes what its page showed: `head` for reviews and merges, `former_*` for edits. So nobody
-approves a commit, or overwrites a text, without having seen it.
+Each form includes what its page showed: `head` and `target` for reviews and merges, `former_*` for edits. So
+nobody approves a commit, or overwrites a text, without having seen it.
 """
 
 from aspenfs import errors
@@ -15,7 +15,6 @@ from aspenfs.features.forge.core.tracker.items import (
     LinePosition,
     TrackerItem,
 )
-from aspenfs.features.forge.core.tracker.revisions import revision_of
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
 from aspenfs.features.site.api import number
 
@@ -43,7 +42,8 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             return f"#comment-{(await tracker.add_comment(item.number, who, body)).number}"
         case "thread":
             position = LinePosition(form.get("path", "").encode(), form.get("side", ""), number(form, "line"))
-            anchor = await place.changes.anchor(revision_of(item, number(form, "revision")), position)
+            revision = place.changes.shown_revision(item, number(form, "revision"))
+            anchor = await place.changes.anchor(revision, position)
             return f"#thread-{(await tracker.open_thread(item.number, who, anchor, body)).thread}"
         case "reply":
             reply = await tracker.add_comment(item.number, who, body, number(form, "thread"))
@@ -63,14 +63,32 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             comment = number(form, "comment")
             await tracker.edit_comment(item.number, comment, who, body, form.get("former_body", ""))
             return f"#comment-{comment}"
-        case "labels" | "assignees":
+        case "labels" | "assignees" | "reviewers":
             old, new = names_in(form.get(f"former_{action}", "")), names_in(form.get(action, ""))
-            change = tracker.label if action == "labels" else tracker.assign
+            change = {"labels": tracker.label, "assignees": tracker.assign}.get(
+                action, tracker.request_review
+            )
             await change(item.number, who, add=sorted(new - old), remove=sorted(old - new))
+        case "retarget":
+            expected = {"target": form.get("former_target", "")}
+            await tracker.edit(item.number, who, target=form.get("new_target", ""), expected=expected)
+        case "draft" | "ready":
+            await tracker.edit(item.number, who, draft=action == "draft")
+        case "dismiss":
+            await tracker.dismiss(item.number, who, form.get("reviewer", ""))
+            return "#merge"
         case "merge":
-            await tracker.merge(item.number, who, head=head, method=form.get("method", MERGE), message=body)
+            await tracker.merge(
+                item.number,
+                who,
+                head=head,
+                method=form.get("method", MERGE),
+                message=body,
+                target=form.get("target"),
+                delete_branch="delete_branch" in form,
+            )
         case _ if action in VERDICTS:
-            await tracker.review(item.number, who, action, head, body)
+            await tracker.review(item.number, who, action, head, body, target=form.get("target"))
             return "#merge"
         case _:
             raise errors.InvalidArgument("this page has no such form: reload it")

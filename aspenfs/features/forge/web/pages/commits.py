@@ -10,6 +10,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.history import Rebase
 from aspenfs.features.forge.core.names import HEADS, TAGS
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags, tags_of
+from aspenfs.features.forge.core.trial_merge import TrialMerge
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from aspenfs.features.forge.web.pages.files import INERT, location_values
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, summary
@@ -90,7 +91,11 @@ async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, A
 
 
 async def diff(
-    place: RepositoryVisit, old: bytes | None, new: bytes, rebase: Rebase | None = None
+    place: RepositoryVisit,
+    old: bytes | None,
+    new: bytes,
+    rebase: Rebase | None = None,
+    merge: TrialMerge | None = None,
 ) -> dict[str, Any]:
     """Returns the template values for a diff. Without git they hold a message, so the page can still be
     shown.
@@ -102,7 +107,7 @@ async def diff(
     paths = [query[field].encode() for field in ("file", "was") if query.get("file") and query.get(field)]
     try:
         output = await place.history.diff(
-            old, new, bytes_max=DIFF_BYTES_MAX, context=context, paths=paths, rebase=rebase
+            old, new, bytes_max=DIFF_BYTES_MAX, context=context, paths=paths, rebase=rebase, merge=merge
         )
     except errors.NotSupported as error:
         return {"failure": str(error)}
@@ -116,10 +121,14 @@ async def diff(
 
 
 async def raw_diff(
-    place: RepositoryVisit, old: bytes | None, new: bytes, rebase: Rebase | None = None
+    place: RepositoryVisit,
+    old: bytes | None,
+    new: bytes,
+    rebase: Rebase | None = None,
+    merge: TrialMerge | None = None,
 ) -> Response:
     """Returns a diff as plain text for `git apply`. Raises TooLarge instead of truncating it."""
-    output = await place.history.diff(old, new, binary=True, rebase=rebase)
+    output = await place.history.diff(old, new, binary=True, rebase=rebase, merge=merge)
     if output.cut:
         raise errors.TooLarge("this diff is too large to download: clone the repository, and use git diff")
     return PlainTextResponse(output.stdout, headers=INERT)

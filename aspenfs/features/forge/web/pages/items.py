@@ -26,7 +26,6 @@ from aspenfs.features.forge.core.tracker.items import (
     TrackerItem,
 )
 from aspenfs.features.forge.core.tracker.patch_push import split_message
-from aspenfs.features.forge.core.tracker.revisions import revision_of
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.web.pages import actions, commits
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
@@ -118,7 +117,7 @@ async def _new_patch(place: RepositoryVisit) -> WebPage | Response:
     try:
         if place.visit.is_post:
             patch = await place.tracker.open_patch(
-                who, source, target, form.get("title", ""), form.get("body", "")
+                who, source, target, form.get("title", ""), form.get("body", ""), draft="draft" in form
             )
             return redirect(_address(place, patch))
         if source:
@@ -137,7 +136,8 @@ async def _proposal(place: RepositoryVisit, source: str, target: str) -> dict[st
     new, old = [await history.resolve(tracker.branch_ref(HEADS + one.encode())) for one in (source, target)]
     title, body = split_message(new.message)
     added = await commits.between(place, old.id, new.id)
-    diff = await commits.diff(place, await commits.fork_of(place, old.id, new.id), new.id)
+    revision = PatchRevision(1, new.id.decode(), old.id.decode(), "", 0)
+    diff = await commits.diff(place, *await place.changes.compared(revision))
     return {"title": title, "body": body, "added": added, "diff": diff}
 
 
@@ -151,12 +151,12 @@ def _page(place: RepositoryVisit, template: str, item: TrackerItem, **values: An
 
 
 async def _conversation(place: RepositoryVisit, item: TrackerItem) -> WebPage:
-    """Shows an item with its timeline. It awaits only before it reads the item, so head, reviews, checks and
-    obstacles are consistent.
+    """Shows an item with its timeline. Head, reviews, checks and the target's tip are read without an await
+    between them, so they are consistent.
     """
     tracker, positions = place.tracker, {}
     if threads := tracker.threads(item.number):
-        positions = await place.changes.positions(threads, revision_of(item))
+        positions = await place.changes.positions(threads, place.changes.shown_revision(item))
         item = tracker.item(item.number)
     timeline = tracker.timeline(item.number)
     values: dict[str, Any] = {
@@ -170,9 +170,10 @@ async def _conversation(place: RepositoryVisit, item: TrackerItem) -> WebPage:
     if item.kind == PATCH:
         values |= {
             "checks": [check._asdict() for check in tracker.checks(item.head)],
-            "obstacles": tracker.obstacles(item),
             "counting": tracker.counting(item),
             "may_merge": tracker.may_merge(item, place.visitor.who),
+            "may_dismiss": place.repository.settings.may_administer(place.visitor.who),
+            "obstacles": await tracker.status(item),
         }
     return _page(place, "conversation.html", item, **values)
 
@@ -181,7 +182,8 @@ def _revisions(place: RepositoryVisit, patch: TrackerItem) -> tuple[PatchRevisio
     """Returns the revision that the query names, else the latest, and the one to compare it with, if any."""
     query = place.visit.query
     shown, since = (number(query, field) if query.get(field) else None for field in ("revision", "since"))
-    return revision_of(patch, shown), None if since is None else revision_of(patch, since)
+    find = place.changes.shown_revision
+    return find(patch, shown), None if since is None else find(patch, since)
 
 
 def _threads(
@@ -212,13 +214,19 @@ async def _changes(place: RepositoryVisit, patch: TrackerItem) -> WebPage:
     below: dict[LinePosition, list[ShownThread | LinePosition]] = {}
     found = _threads(place, patch, positions)
     for thread, at in sorted(rows.items()):
-        below.setdefault(at, []).append(found.pop(thread))
+        if row := await place.changes.translate(at, compared.merge):
+            below.setdefault(row, []).append(found.pop(thread))
+    refusal = None
     if query.get("path"):
         at = LinePosition(
             query["path"].encode(), check_choice("side", query.get("side"), SIDES), number(query, "line")
         )
-        below.setdefault(at, []).append(at)
+        if line := await place.changes.translate(at, compared.merge, to_revision=True):
+            below.setdefault(at, []).append(line)
+        else:
+            refusal = errors.InvalidArgument(f"that line comes from {patch.branch}: choose one of the patch")
     diff = await commits.diff(place, *compared)
     added = await commits.between(place, shown.base.encode(), shown.commit.encode())
     values = {"below": below, "apart": list(found.values()), "is_rebased": compared.rebase is not None}
-    return _page(place, "changes.html", patch, shown=shown, diff=diff, added=added, **values)
+    page = _page(place, "changes.html", patch, shown=shown, diff=diff, added=added, **values)
+    return page.refused(refusal) if refusal else page

@@ -1,0 +1,105 @@
+"""Requests for changes and for reviews, drafts, new targets, and deleting a merged branch."""
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.forge.service import events
+from tests.features.forge.tracker_samples import TOPIC
+from tests.support.events.event_world import types_of
+from tests.support.forge.teams import ADMIN, ANN, BOB, CY, FOR_MAIN, MAIN, READER, Team, in_team
+
+OTHER = "refs/heads/other"
+
+
+async def has_to_review(team, who):
+    return bool((await team.forge.waiting.of(who, lambda _: True))["review"])
+
+
+@pytest.mark.parametrize("lift", ["withdraw", "dismiss"])
+@in_team
+async def test_a_request_for_changes_stands_until_it_is_lifted(team: Team, lift):
+    tracker, head = team.tracker, await team.propose()
+    await team.push(OTHER, team.first)
+    await team.protect(approvals=1)
+    await tracker.review(1, BOB, "request-changes")
+    for who in (ANN, BOB):
+        await team.push(FOR_MAIN, head := await team.commit(head), who, "patch=1")
+    for change in ({"target": "other"}, {"target": "main"}, {"state": "closed"}, {"state": "open"}):
+        await tracker.edit(1, ANN, **change)
+    await tracker.review(1, CY, "approve")
+    with pytest.raises(errors.NotPermitted):
+        await tracker.dismiss(1, ANN, "bob")
+    with pytest.raises(errors.InvalidArgument, match="requests no changes"):
+        await tracker.dismiss(1, ADMIN, "cy")
+    for refused in (tracker.merge(1, ANN), team.push(MAIN, head)):
+        with pytest.raises(errors.NotPermitted, match="bob requests changes"):
+            await refused
+    await (tracker.dismiss(1, ADMIN, "bob") if lift == "dismiss" else tracker.review(1, BOB, lift))
+    assert (await tracker.merge(1, ANN)).merged_as == head
+
+
+@in_team
+async def test_no_approval_or_merge_passes_to_another_target(team: Team):
+    tracker, head = team.tracker, await team.propose()
+    await team.push(OTHER, team.first)
+    await tracker.review(1, CY, "approve")
+    with pytest.raises(errors.NotPermitted):
+        await tracker.edit(1, READER, target="other")
+    with pytest.raises(errors.InvalidArgument, match="no branch none"):
+        await tracker.edit(1, ANN, target="none")
+    for target, overtaken in (("other", tracker.merge(1, BOB)), ("main", tracker.review(1, BOB, "approve"))):
+        team.store.overtaking = lambda target=target: tracker.edit(1, ANN, target=target)
+        with pytest.raises(errors.Stale, match=f"is for {target}"):
+            await overtaken
+    assert (await tracker.edit(1, ANN, target="other")).reviews == ()
+    await team.push("refs/for/other", head := await team.commit(head))
+    await tracker.merge(1, BOB)
+    assert (team.ref(MAIN), team.ref(OTHER)) == (team.first, head)
+
+
+@in_team
+async def test_a_draft_is_not_merged_and_waits_only_for_those_who_are_asked(team: Team):
+    tracker, head = team.tracker, await team.commit(team.first)
+    await team.push(FOR_MAIN + "%draft", head)
+    with pytest.raises(errors.NotPermitted):
+        await tracker.request_review(1, READER, ["cy"])
+    asking = tracker.request_review(1, ANN, ["reader", "cy"])
+    assert await types_of(asking, team.store, events.decoder(team.store)) == ["forge.patch.review_requested"]
+    with pytest.raises(errors.NotPermitted):
+        await tracker.request_review(1, READER, remove=["cy"])
+    await team.push(FOR_MAIN, head := await team.commit(head))
+    await tracker.review(1, CY, "approve")
+    assert [await has_to_review(team, who) for who in (READER, CY, BOB)] == [True, False, False]
+    await team.push(FOR_MAIN, head, ANN, "draft=no")
+    assert await has_to_review(team, BOB)
+    team.store.overtaking = lambda: tracker.edit(1, ANN, draft=True)
+    with pytest.raises(errors.NotPermitted, match="it is a draft"):
+        await tracker.merge(1, BOB)
+    await team.protect(approvals=1)
+    with pytest.raises(errors.NotPermitted, match="it is a draft"):
+        await team.push(MAIN, head)
+
+
+@in_team
+async def test_a_merge_deletes_only_a_branch_that_nobody_needs(team: Team):
+    tracker, head = team.tracker, await team.commit(team.first)
+
+    async def refused(reason):
+        with pytest.raises(errors.AspenError, match=reason):
+            await tracker.merge(1, BOB, delete_branch=True)
+        assert (team.ref(MAIN), bool(team.ref(TOPIC))) == (team.first, True)
+
+    await team.push(TOPIC, head)
+    await tracker.open_patch(ANN, "topic")
+    await team.push("refs/for/topic", later := await team.commit(head))
+    await refused("patch 2 needs it")
+    await tracker.edit(2, ANN, state="closed")
+    await team.push("HEAD", f"ref: {TOPIC}")
+    await refused("default branch")
+    await team.push("HEAD", f"ref: {MAIN}")
+    team.store.overtaking = lambda: team.push(TOPIC, later)
+    await refused("read it again")
+    await team.protect(TOPIC, who=["ann"])
+    await refused("bob may not change")
+    await tracker.merge(1, ANN, delete_branch=True)
+    assert (team.ref(MAIN), team.ref(TOPIC)) == (later, "")
