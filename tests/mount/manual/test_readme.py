@@ -55,15 +55,17 @@ mount --bind /var/lib/fuse /dev/fuse
 """
 USER_ID = 20_000 + os.getpid() % 30_000  # its directory in /tmp is shared with the machine's other tests
 # Builds and commits until told to stop. A member's death may fail one round, which is then begun again.
+# The author identifies a commit: git ignores a failed close of COMMIT_EDITMSG, and uses the former message.
 BUILDS = """
 cd {directory}; mkdir $NAME; cd $NAME; count=0
 git init -q
-round() {{ echo $1 >> in && make -sf ../app/Makefile && git add in out && git commit -qm $1; }}
+round() {{ echo $1 >> in && make -sf ../app/Makefile && git add in out &&
+    git commit -qm $1 --author "$1 <a@b>"; }}
 while [ ! -e ~/stop ]; do
     if round $((++count)); then echo $count >> ~/built
     else find .git -name '*.lock' -delete; echo >> ~/failed; fi
 done
-git fsck --no-dangling && git log --format=%s
+git fsck --no-dangling && git log --format=%an
 """
 
 
