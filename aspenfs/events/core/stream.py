@@ -23,7 +23,7 @@ from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 from aspenfs.state_machine import journal
 from aspenfs.state_machine.journal import HEAD, JournalEntry
-from aspenfs.state_machine.store import Store
+from aspenfs.state_machine.store import REVISION, Store
 from aspenfs.state_machine.types import Compare, Operation, absent, delete, exists, get, prefix_end, put
 
 FOLLOWERS: Final = b"j/f"
@@ -260,7 +260,7 @@ class EventStream:
 
         Raises UpgradeNeeded or NoQuorum.
         """
-        await self.store.barrier()
+        await self.store.barrier(REVISION)
         await self._renew()
         position = StreamPosition(await self.store.committed() + 1)
         self.guest_count += 1
