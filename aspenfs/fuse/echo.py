@@ -30,7 +30,7 @@ from aspenfs.vfs.coherence import UNCACHED
 from aspenfs.vfs.inodes import INO_BITS, INO_MASK, ROOT_INODE
 from aspenfs.vfs.inotify.source import ITSELF, Place
 from aspenfs.vfs.inotify.watches import Notice
-from aspenfs.vfs.tree import Attr
+from aspenfs.vfs.tree import Attr, Invalidation
 
 _LOOKUP, _GETATTR, _SETATTR, _MKNOD, _MKDIR, _OPEN = 1, 3, 4, 8, 9, 14
 _WITHOUT_RESULT: Final = frozenset({10, 11, 12, 24, 25})  # UNLINK, RMDIR, RENAME, REMOVEXATTR, FLUSH
@@ -119,6 +119,8 @@ class Echo:
             route = await self._route(inode, b".")
         else:
             route = [self._hidden], _HIDDEN, self._hide(inode, mode)
+            if call == "unlink":
+                self._drop_name(inode)
             # After rmdir(2) the kernel would refuse this inode for ever, and kv/ and secrets/ use it again.
             call = "forget" if is_directory else call
         self._call = call
@@ -129,6 +131,12 @@ class Echo:
         if failure:
             raise OSError(failure, os.strerror(failure))
         return None
+
+    def _drop_name(self, inode: int) -> None:
+        """Invalidates the name of a removed secret. Newer kernels raise DELETE_SELF only without any name."""
+        tree, ino = self._inodes.locate(inode)
+        if not tree.checks_paths and tree.inotify is not None and (path := tree.inotify.path_of(ino)):
+            self._operations.fs.invalidate(tree, Invalidation(parent=tree.parent_of(ino), name=path[-1]))
 
     def _typed(self, inode: int, mode: int) -> int:
         """Notes an inode's type and returns it. For 0 it returns a new inode that belongs to no tree."""

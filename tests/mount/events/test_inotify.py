@@ -5,13 +5,14 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from aspenfs.host import echo
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.fleets import Fleet, exporting_cluster
+from tests.support.mount.fleets import CLIENTS_MAX, MEMBERS_MAX, Fleet, exporting_cluster
 from tests.support.mount.watching import Watcher, echo_pid
 from tests.support.waiting import wait_for
 
@@ -28,11 +29,27 @@ def nodes():
         yield cluster
 
 
-class Folder:
-    """A new directory, in which a user on the second node watches d/ while the first node changes it."""
+@pytest.fixture(scope="module")
+def client(nodes):
+    """A client with the option, of a member without it."""
+    make_export(nodes[1], "watched", "files", "kv", "secrets/secret/app")
+    with closing(ClientHost(MEMBERS_MAX + CLIENTS_MAX, nodes.network, "inotify")) as host:
+        yield host.attach(add_client(nodes[1], "watched", "watcher", nodes[3]))
 
-    def __init__(self, nodes, tree, script=":"):
-        self.there, self.here, self.path = nodes[1], nodes[2], f"{tree}/t{next(numbers)}"
+
+@pytest.fixture(params=["member", "client"])
+def here(request, nodes):
+    host = nodes[2] if request.param == "member" else request.getfixturevalue("client")
+    nodes.extend()
+    host.extend()
+    return host
+
+
+class Folder:
+    """A new directory, in which a user on the host `here` watches d/ while the first node changes it."""
+
+    def __init__(self, nodes, tree, script=":", here=None):
+        self.there, self.here, self.path = nodes[1], here or nodes[2], f"{tree}/t{next(numbers)}"
         self.there.sh(f"umask 022; mkdir -p {self.path}/d; cd {self.path}; {script}")
         self.top = self.here.mountpoint / self.path
         self.watcher = Watcher(self.top, "d", uid=NOBODY)
@@ -50,9 +67,8 @@ class Folder:
 
 
 @pytest.fixture(params=["kv", "files"])
-def folder(request, nodes):
-    nodes.extend()
-    made = Folder(nodes, request.param, "echo old > d/a; mkdir d/sub other; echo 1 > d/sub/b")
+def folder(request, nodes, here):
+    made = Folder(nodes, request.param, "echo old > d/a; mkdir d/sub other; echo 1 > d/sub/b", here)
     with made.watcher:
         made.settle()
         yield made
@@ -148,20 +164,47 @@ def test_each_user_gets_the_events_of_a_secret_and_of_the_files_derived_from_it(
         (top / "secret/app/local").write_text("1")
         user.until("CREATE secret/app/local", "CLOSE_WRITE secret/app/local")
         there.sh("rm secrets/secret/app/db")
-        user.until("DELETE secret/app/db", *(f"DELETE_SELF [{file}]" for file in files))
+        for watcher in (user, root):
+            watcher.until("DELETE secret/app/db", *(f"DELETE_SELF [{file}]" for file in files))
 
 
-def test_changes_during_a_takeover_are_reported(nodes):
-    keys, files = (Folder(nodes, tree, "echo 1 | tee d/a d/b d/same") for tree in ("kv", "files"))
+def test_a_client_reports_a_secret_and_the_files_derived_from_it(nodes, client):
+    there, top = nodes[1], client.mountpoint / "secrets"
+    there.aspen("secrets", "put", "secret/app/web", "A=1")
+    files = "secret/app/web", "secret/app/web.d/A", ".env/secret/app/web"
+    with Watcher(top, "secret", "secret/app", *files) as watcher:
+        there.aspen("secrets", "put", "secret/app/web", "A=2")
+        watcher.until("CLOSE_WRITE secret/app/web", *(f"CLOSE_WRITE [{file}]" for file in files))
+        assert client.sh(". secrets/.env/secret/app/web; printf $A") == "2"
+        there.sh("cd secrets/secret; echo 1 > outside; echo 1 > app/new; rm app/web")
+        wanted = "CREATE secret/app/new", *(f"DELETE_SELF [{file}]" for file in files)
+        assert "outside" not in str(watcher.until(*wanted))
+
+
+def test_a_client_reports_what_has_changed_while_its_member_was_away(nodes, client):
+    folder = Folder(nodes, "kv", "echo 1 | tee d/a d/b d/same", client)
+    with folder.watcher:
+        folder.settle()
+        os.kill(nodes[3].pid, signal.SIGSTOP)
+        try:
+            nodes[1].sh(f"cd {folder.path}/d; echo 2 > a; rm b; echo 3 > c")
+        finally:
+            nodes[3].crash()
+        open_secrets(nodes)
+        assert "MODIFY d/same" not in folder.change(":", "CLOSE_WRITE d/a", "DELETE d/b", "CREATE d/c")
+
+
+def test_changes_during_a_takeover_are_reported(nodes, here):
+    keys, files = (Folder(nodes, tree, "echo 1 | tee d/a d/b d/same", here) for tree in ("kv", "files"))
     with keys.watcher, files.watcher:
         for folder in (keys, files):
             folder.settle()
-        os.kill(nodes[2].pid, signal.SIGSTOP)
+        os.kill(here.pid, signal.SIGSTOP)
         try:
             for folder in (keys, files):
                 nodes[1].sh(f"cd {folder.path}/d; echo 2 > a; rm b; echo 3 > c")
         finally:
-            nodes[2].crash()
+            here.crash()
         for folder in (keys, files):
             assert "MODIFY d/same" not in folder.change(":", "CLOSE_WRITE d/a", "DELETE d/b", "CREATE d/c")
 

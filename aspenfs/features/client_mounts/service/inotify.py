@@ -170,7 +170,8 @@ class RemoteChanges(ChangeSource):
             elif kind == Watched.DROPPED:
                 self._due_s[place] = 0
             else:
-                self._paths[place[0]] = rest[0]
+                if not place[1]:
+                    self._paths[place[0]] = rest[0]
                 for name, fields in rest[1]:
                     if name == ITSELF:  # it comes first
                         self._clear(place)

@@ -29,8 +29,8 @@ WATCHED_NAMES_MAX: Final = 65_536  # in all of them
 
 @dataclass(slots=True, eq=False)
 class _Watch:
-    """`path` is that of a directory, and `since` the position of the first revision to send. `is_behind`
-    means that `shown` includes changes which are yet to be sent.
+    """`path` is that of a directory or secret, and `since` the position of the first revision to send.
+    `is_behind` means that `shown` includes changes which are yet to be sent.
     """
 
     key: int
@@ -88,11 +88,12 @@ class WatchedInodes:
             self._forget(key)
             if len(self._watches) >= WATCHES_MAX:
                 raise errors.Overloaded(f"a client has at most {WATCHES_MAX} watches")
-            feed, path = self._feed, source.path_of(known.ino) if has_names else ()
+            feed, is_secret = self._feed, known.path.tree == SECRETS
+            path = source.path_of(known.ino) if has_names or is_secret else ()
             # Before the client was given the inode, that may have been outside the export.
             since = feed.position(age_s) and feed.position(min(age_s, time.monotonic() - known.given_s))
             now = feed.position(0) or 0
-            is_behind = since is not None and since < now and known.path.tree != SECRETS
+            is_behind = since is not None and since < now and not is_secret
             watch = _Watch(key, known, source, has_names, path, since or now, {}, is_behind)
             shown = await watch.read(WATCHED_NAMES_MAX - self._name_count)
             if not shown or not known.is_inside():
