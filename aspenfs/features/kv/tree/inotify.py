@@ -10,11 +10,10 @@ from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.lru import Lru
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.types import Event, Record, prefix_end
+from aspenfs.state_machine.types import Event, Record
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place
 from aspenfs.vfs.values.paths import VALUE_NAME, levels, place_of
 
-_ROWS_MAX: Final = 32  # that are read to decide whether a directory is new
 _REPORTED_MAX: Final = 1024  # directories whose creation or removal is reported only once
 
 
@@ -114,16 +113,6 @@ class KeyChanges(ChangeSource):
         for parent, name, below in levels(prefix) if record is None or previous is None else ():
             if (ino := self._ino(parent)) in watched and revision > (self._reported.get(below) or 0):
                 is_there = self._space.is_directory(below)
-                if (is_there and self._is_new(below, revision)) if record else not is_there:
+                if (is_there and self._space.is_new(below, revision)) if record else not is_there:
                     self._reported.keep(below, self._space.store.revision)
                     yield Change(ino, name, None if record else self._directory(None), self._at(ino, name))
-
-    def _is_new(self, prefix: bytes, revision: int) -> bool:
-        """Whether a directory has no row from before `revision`."""
-        return all(
-            record.create_revision >= revision
-            for start in (MARKERS + prefix, KEYS + prefix)
-            for _, record in self._space.store.range(
-                start, prefix_end(start), limit=_ROWS_MAX, keys_only=True
-            )
-        )

@@ -53,6 +53,7 @@ from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller
 from aspenfs.vfs.values.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
 
+_NEW_ROWS_MAX: Final = 32  # that are read to decide whether a directory is new
 MARKERS: Final = b"d/"
 SKIP_STEPS: Final = 8  # items read past before a seek: cheaper for a directory of few keys
 _BELOW_SLASH = re.compile(rb"[\x00-\x2e]")
@@ -102,6 +103,8 @@ class KeySpace:
         self.store, self.clock, self.uid, self.gid, self.locks = store, clock, uid, gid, locks
         self.inodes = KeyInodes(self._inode_changed, (uid, gid))
         self.orphans: dict[int, Any] = mount.table("kv.orphans")  # see `record_orphan`
+        self.facts: dict[str, int] = mount.table("kv.facts")
+        self.inherited_markers = self.facts.get("markers")
         self.edits = RecentEdits(store, mount.table("kv.edits"))
         self.lost: Collection[FileInode] = ()  # open files whose content only the previous daemon had
         self.moves: list[PendingRename] = []
@@ -119,6 +122,8 @@ class KeySpace:
         inode = self.inodes.by_ino.get(ino)
         if isinstance(inode, FileInode) and self.mount.is_open(ino):
             self.record_orphan(inode)
+        elif isinstance(inode, DirectoryInode):
+            self._saw_markers(self.store.revision)
         self.mount.inode_changed(ino)
         if not isinstance(inode, FileInode) or inode.key is not None or not self.mount.is_open(ino):
             self.orphans.pop(ino, None)
@@ -140,13 +145,45 @@ class KeySpace:
         return found
 
     def directory_inode(self, prefix: bytes) -> DirectoryInode:
-        return self.inodes.directories.get(prefix) or self.inodes.directory(prefix, name_bytes_min(prefix))
+        if (inode := self.inodes.directories.get(prefix)) is None:
+            inode = self.inodes.directory(prefix, name_bytes_min(prefix))
+            self._saw_markers(self.store.revision)
+        return inode
+
+    def _saw_markers(self, revision: int) -> None:
+        """Records that no directory inode has missed the creation of a marker up to this revision."""
+        if revision > self.facts.get("markers", -1):
+            self.facts["markers"] = revision
+
+    def find_new_directories(self, seen: int | None) -> None:
+        """Calls `new_directory` for those that were made without an event, after the revision `seen`."""
+        for prefix, directory in list(self.inodes.directories.items()):
+            marker = self.marker(prefix) if prefix else None
+            if (
+                seen is not None
+                and marker
+                and marker.create_revision > seen
+                and self.is_new(prefix, seen + 1)
+            ):
+                directory.absent = True
+                self.new_directory(prefix, marker.attributes)
+                directory.absent = False
+        self._saw_markers(self.store.revision)
+
+    def is_new(self, prefix: bytes, revision: int) -> bool:
+        """Whether a directory has no row from before `revision`."""
+        return all(
+            record.create_revision >= revision
+            for start in (MARKERS + prefix, KEYS + prefix)
+            for _, record in self.store.range(start, prefix_end(start), limit=_NEW_ROWS_MAX, keys_only=True)
+        )
 
     def new_directory(self, prefix: bytes, attributes: Attributes) -> None:
         """Keeps a new directory that not everybody may list from the inodes of a vanished one of its name.
 
         The kernel checks no permission again for a descriptor or an inotify watch of those.
         """
+        self._saw_markers(self.store.revision)
         former = self.inodes.directories.get(prefix)
         if former and former.absent and ~directory_ownership(attributes, self.uid, self.gid).mode & 0o055:
             for below in [each for each in self.inodes.directories if each.startswith(prefix)]:
@@ -329,6 +366,7 @@ class KeySpace:
         # One link, as btrfs has it: "unknown" to find(1), since counting the directories below
         # would cost a walk.
         if marker is not None:
+            self._saw_markers(marker.create_revision)
             attributes = marker.attributes
             atime, mtime, ctime = times(marker)
         else:

@@ -32,6 +32,7 @@ def adopt(
         del space.orphans[ino]
     inodes.adopt_orphans(space.orphans)
     with suppress(errors.Diverged, errors.Corrupt):  # every cache is invalidated after the repair
+        space.find_new_directories(space.inherited_markers)
         for prefix, directory in inodes.directories.items():
             directory.absent = not space.is_directory(prefix)
         _replay_deletions(space, files)
