@@ -4,10 +4,11 @@ Each defines its effect on the lock table, and what replaces it after a failed c
 `queues.py`, the conflict rules in `vfs/lock_table.py`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 
 from aspenfs import errors
 from aspenfs.file_locks.delegations import holders_to_recall
+from aspenfs.file_locks.parking import GRACE_NS, includes, parked, tag_of
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
@@ -39,6 +40,10 @@ class LockChange:
         """
         return self._change(table)
 
+    def take_lapsed(self, lapsed: Table) -> Table:
+        """Returns the lapsed locks that stay. It is called before each `made`."""
+        return lapsed
+
     def foreseen(self, table: Table) -> Table:
         """Returns the table as local processes see it while the change is queued. A release counts at once,
         because it cannot be refused; a request or a deadlock check counts only once it is committed.
@@ -58,6 +63,49 @@ class LockChange:
 
 class DelegationEnd(LockChange):
     """Gives this node's delegation back, if it has one: its locks move from memory into its row."""
+
+
+class Departure(DelegationEnd):
+    """Removes the locks of some handles of `host`, and parks them with the time `since` unless it is None."""
+
+    def __init__(self, host: int, handles: Collection[int], since: int | None) -> None:
+        super().__init__()
+        self._host, self._handles, self._since = host, handles, since
+
+    def made(self, table: Table, conditions: list[Compare]) -> Table:
+        gone = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
+        rest = tuple(lock for lock in table if lock.ticket or lock not in gone)
+        return rest if self._since is None else rest + parked(gone, self._since)
+
+
+class Reclaim(DelegationEnd):
+    """Replaces all locks and requests with a tag by the first of `choices` that those locks include, whose
+    index is then `chosen`. A lapsed lock counts only if the file has not changed since it lapsed.
+    """
+
+    def __init__(self, tag: int, choices: Sequence[Table], changed_ns: int) -> None:
+        super().__init__()
+        self._tag, self._choices, self._changed_ns = tag, choices, changed_ns
+        self._lapsed: list[Lock] = []
+        self.chosen: int | None = None
+        self.error: errors.AspenError | None = None
+
+    def take_lapsed(self, lapsed: Table) -> Table:
+        self._lapsed = [lock for lock in lapsed if self._changed_ns <= lock.since + GRACE_NS]
+        return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
+
+    def made(self, table: Table, conditions: list[Compare]) -> Table:
+        held = [lock for lock in (*table, *self._lapsed) if tag_of(lock) == self._tag and not lock.ticket]
+        rest, self.chosen = tuple(lock for lock in table if tag_of(lock) != self._tag), None
+        for index, wanted in enumerate(self._choices):
+            if includes(held, wanted) and len(rest) + len(wanted) <= LOCKS_MAX:
+                self.chosen = index
+                return rest + wanted
+        return rest
+
+    def failed(self, error: errors.AspenError) -> LockChange | None:
+        self.error = error
+        return LockChange()  # which sets the fence if it has committed after all
 
 
 class LockRequest(LockChange):

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from aspenfs import limits
+from aspenfs.file_locks.parking import tag_of
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks
 
 # The owners of a delegation, before and after its recall through the log. The kernel's are never negative.
@@ -53,7 +54,12 @@ def is_in_demand(locks: Iterable[Lock]) -> bool:
 
 
 def covers(delegation: Lock, locks: Table) -> bool:
-    """Whether a node's locks may be in memory under this delegation."""
+    """Whether a node's locks may be in memory under this delegation. One with a tag stands for the locks of
+    that client alone, which can then reclaim them after this node's death.
+    """
+    tag = tag_of(delegation)
+    if any(tag_of(lock) != tag for lock in locks):
+        return False
     if len(locks) > limits.DELEGATED_LOCKS_MAX or is_in_demand(locks):
         return False
     return delegation.is_exclusive or not any(lock.is_exclusive for lock in locks)

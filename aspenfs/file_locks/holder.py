@@ -8,6 +8,7 @@ from aspenfs.file_locks import rows as lock_rows
 from aspenfs.file_locks.changes import DelegationEnd, LockChange, LockRequest
 from aspenfs.file_locks.delegations import covers, delegation_of, is_in_demand
 from aspenfs.file_locks.keys import lock_key
+from aspenfs.file_locks.parking import tag_of, with_tag
 from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.state_machine.levels import LOCK_DELEGATIONS
@@ -62,7 +63,9 @@ class DelegationHolder:
             return held
         # If the outcome stays unknown, the new delegation has the recorded locks. So it must cover those too.
         is_exclusive = any(lock.is_exclusive for lock in (*held, *before, *mine))
-        taken = delegation_of(own, is_exclusive, self.volume.now())
+        if len(tags := set(map(tag_of, (*before, *mine)))) != 1:
+            return ()
+        taken = tuple(with_tag(one, *tags) for one in delegation_of(own, is_exclusive, self.volume.now()))
         others = tuple(lock for lock in table if lock.host != own)
         is_possible = (
             self.store.level >= LOCK_DELEGATIONS and not self.store.alone and self.tables.kept is None
@@ -87,6 +90,8 @@ class DelegationHolder:
                 values = [record.value for record in (event.record, event.previous) if record is not None]
                 locks = tuple(lock for value in values for lock in lock_rows.unpack(host, value)[1])
                 self.delegations.note_foreign(ino, locks)
+            if host == own and event.record is None and ino in self.delegations.open:
+                self.delegations.close(ino)  # its client may have reclaimed it at another node
             if self.has_delegation_row(ino):
                 rows = lock_rows.read(self.volume, ino)
                 is_wanted = is_in_demand(rows.table) or not self.delegations.is_open(

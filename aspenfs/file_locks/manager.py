@@ -3,16 +3,17 @@
 The conflict rules are in `vfs/lock_table.py`, the kernel's requests in `fuse/locks.py`.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from aspenfs import errors
 from aspenfs.file_locks import rows as lock_rows
-from aspenfs.file_locks.changes import DelegationEnd, LockChange, LockRequest
+from aspenfs.file_locks.changes import DelegationEnd, Departure, LockChange, LockRequest, Reclaim
 from aspenfs.file_locks.delegations import LockDelegations, is_delegation
 from aspenfs.file_locks.holder import DelegationHolder
 from aspenfs.file_locks.keys import LOCK_PREFIX, SESSION_PREFIX
 from aspenfs.file_locks.losses import LostLocks
+from aspenfs.file_locks.parking import GRACE_NS, shown, tag_of, with_tag
 from aspenfs.file_locks.ports import TRANSIENT, LockHost, LockSession
 from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
@@ -47,7 +48,7 @@ class Locks:
         self.waits = LockWaits(tables, self.queues)
         self.all, self.begin, self.is_changing = tables.all, tables.begin, self.queues.is_changing
         self.give_back, self.delegated_rows = self.holder.give_back, self.holder.delegated_rows
-        self.round, self.end_delegations = self.holder.round, self.holder.end_delegations
+        self.end_delegations = self.holder.end_delegations
         self.ask_holders = self.waits.ask_holders
         # Files whose locks this node has lost while it was cut off -> `times_lost` at that time. A handle
         # that was opened before then may not write to the file.
@@ -123,12 +124,13 @@ class Locks:
         return (
             self.tables.all_kept
             and self.store.alone
+            and ino not in self.tables.in_rows
             and ino not in self.queues.by_file
             and ino not in self.losses.forfeited
         )
 
     def _own(self, lock: Lock) -> Lock:
-        return lock._replace(host=self.store.node_id, since=self.volume.now())
+        return with_tag(lock._replace(host=self.store.node_id, since=self.volume.now()), tag_of(lock))
 
     async def unlock(self, ino: int, owner: Lock) -> None:
         """Releases the range of `owner`. Returns after the first attempt to commit that; a failed attempt is
@@ -173,7 +175,7 @@ class Locks:
         host, table = self.store.node_id, self.queues.foreseen(ino, self.tables.rows(ino).table)
         for lock in blocking_locks(table, wanted._replace(host=host)):
             if not is_delegation(lock):
-                return lock if lock.host == host else lock._replace(pid=0)
+                return shown(lock) if lock.host == host else lock._replace(pid=0)
         return None
 
     async def test_lock(self, ino: int, wanted: Lock) -> Lock | None:
@@ -181,6 +183,40 @@ class Locks:
         wanted, until_ns = self._own(wanted), self.volume.monotonic_ns() + LOCK_RECALL_MS_MAX * 1_000_000
         await self.waits.recall(ino, wanted, until_ns)
         return self.blocking_lock(ino, wanted)
+
+    # --- client mounts ---
+
+    async def depart(self, tag: int, handles: Collection[int], *, parks: bool, has_grace: bool) -> None:
+        """Parks or releases the locks of a client's handles, and gives back its delegations. Returns after
+        the first attempt to commit that.
+        """
+        since = self.volume.now() - (0 if has_grace else GRACE_NS) if parks else None
+        files = {ino for ino, (_, one) in self.delegations.open.items() if tag_of(one) == tag}
+        files.update(ino for ino in self.tables.records if tag in map(tag_of, self.tables.recorded(ino)))
+        for over in [self.queues.enter(ino, Departure(self.store.node_id, handles, since)) for ino in files]:
+            assert over is not None  # it has just been made
+            await over.wait()
+
+    async def reclaim(self, ino: int, tag: int, choices: Sequence[Table], changed_ns: int) -> int | None:
+        """Moves a client's locks on a file to this node, from wherever they are, as `Reclaim` describes.
+        Returns the index of the choice that it has now, or None.
+        """
+        await self.waits.ready(waits=False)
+        await self.store.barrier()
+        change = Reclaim(tag, [tuple(map(self._own, wanted)) for wanted in choices], changed_ns)
+        await self.queues.do(ino, change)
+        if change.error is not None:
+            raise change.error
+        return change.chosen
+
+    async def drop_unclaimed(self, tag: int, pause: Callable[[], Awaitable[None]]) -> None:
+        """Removes the locks and requests that a client has left elsewhere, so that nobody waits for them."""
+        await self.store.barrier()
+        for ino in list(lock_rows.files(self.volume)):
+            hosts = {lock.host for lock in lock_rows.read(self.volume, ino).table if tag_of(lock) == tag}
+            if hosts and self.store.node_id not in hosts:
+                await self.reclaim(ino, tag, (), 0)
+            await pause()
 
     # --- changes of the store ---
 
@@ -233,12 +269,18 @@ class Locks:
 
     # --- maintenance, takeover and unmount ---
 
+    async def round(self) -> None:
+        """Ends idle delegations, and the waits for parked locks that have lapsed. Call it twice a second."""
+        await self.holder.round()
+        for ino in self.tables.waiting.keys() - self.queues.by_file.keys():
+            if (rows := self.tables.rows(ino)).lapsed or rows.is_untidy:
+                self.queues.enter(ino, LockChange())
+
     async def tidy(self) -> None:
         """Deletes the rows of ended sessions. Only the node with the oldest session does so."""
-        if self.tables.kept is None and self.session.is_oldest():
+        if (self.tables.kept is None or self.store.alone) and self.session.is_oldest():
             for ino in list(lock_rows.files(self.volume)):
-                rows = lock_rows.read(self.volume, ino)
-                if rows.records.keys() != rows.parts.keys():
+                if lock_rows.read(self.volume, ino).is_untidy:
                     await self.queues.do(ino, LockChange())
 
     def take_over(self, handles: Collection[int]) -> None:

@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.file_locks import rows as lock_rows
 from aspenfs.file_locks.changes import LockChange, LockRequest
 from aspenfs.file_locks.delegations import LockDelegations
+from aspenfs.file_locks.parking import PARKED, unopposed
 from aspenfs.file_locks.ports import TRANSIENT
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import TXN_OPS_MAX
@@ -127,10 +128,12 @@ class LockQueues:
         while retry.attempt():
             session, conditions = self.session.created, list[Compare]()
             rows = self.tables.rows(ino)
-            table = rows.table
+            table, lapsed = rows.table, rows.lapsed
             for change in changes:
+                lapsed = change.take_lapsed(unopposed(lapsed, table))
                 table = change.made(table, conditions)
             table = with_waiters_granted(table)
+            table += unopposed(lapsed, table)
             stored, delegation = table, self._delegation_after(rows, table, changes)
             validity = self.tables.validity  # before the proposal, which decides only the earlier ones
             if delegation:
@@ -138,10 +141,14 @@ class LockQueues:
             elif rows.delegation(own) or ino in self.delegations.open:
                 self.delegations.close(ino)
             operations = rows.operations(stored, own, session)
-            if self.tables.kept is not None and self.store.alone:
+            if self.tables.kept is None or not self.store.alone:
+                self.tables.all_kept = False
+            elif rows.records or any(lock.host == PARKED for lock in table):
+                self.tables.in_rows.add(ino)
+            else:
+                self.tables.in_rows.discard(ino)
                 self.tables.keep(ino, table)
                 return
-            self.tables.all_kept = False
             if operations:
                 if not session:
                     raise errors.NoQuorum("this host has no session")

@@ -14,6 +14,7 @@ from aspenfs import errors
 from aspenfs.chunks.core.rows import I64
 from aspenfs.file_locks.delegations import is_delegation
 from aspenfs.file_locks.keys import KEPT_LOCKS_PREFIX, LOCK_PREFIX, lock_key, lock_prefix, session_key
+from aspenfs.file_locks.parking import PARKED, by_age, parked
 from aspenfs.file_locks.ports import LockHost
 from aspenfs.limits import LOCK_HOSTS_MAX
 from aspenfs.state_machine.types import (
@@ -67,7 +68,8 @@ class LockRows(NamedTuple):
     """The stored locks of one file.
 
     By node, `records` has the raw rows, and `sessions` and `parts` the session and locks of each row that is
-    not void. `table` combines the locks of the nodes in `counted`.
+    not void. `table` combines the locks of the nodes in `counted`, and the parked ones that have not
+    `lapsed`.
     """
 
     ino: int
@@ -76,11 +78,18 @@ class LockRows(NamedTuple):
     parts: dict[int, Table]
     counted: frozenset[int]
     table: Table
+    lapsed: Table = ()
 
     def delegation(self, host: int) -> Table:
         """Returns the entries of a node's delegation; none if its row has the locks themselves."""
         part = self.parts.get(host, ())
         return part if part and is_delegation(part[0]) else ()
+
+    @property
+    def is_untidy(self) -> bool:
+        """Whether a row is void, or has a parked lock that is no longer kept."""
+        kept = len(self.lapsed) + sum(lock.host == PARKED for lock in self.table)
+        return self.records.keys() != self.parts.keys() or kept != len(self.parts.get(PARKED, ()))
 
     def compares(self) -> list[Compare]:
         """Returns compares that hold while the file has exactly these lock rows."""
@@ -96,7 +105,8 @@ class LockRows(NamedTuple):
         """Returns the operations that store `table`, a changed copy of `self.table`. The row of node `own`
         gets `session`, and void rows are deleted. Raises NoLocks if that row would be one too many.
         """
-        after = {host: [lock for lock in table if lock.host == host] for host in {own, *self.records}}
+        after = {host: [lock for lock in table if lock.host == host] for host in {own, PARKED, *self.records}}
+        after[PARKED].sort()
         if after[own] and own not in self.parts and len(self.parts) >= LOCK_HOSTS_MAX:
             raise errors.NoLocks(f"{len(self.parts)} hosts have locks on inode {self.ino} already")
         operations = []
@@ -105,7 +115,9 @@ class LockRows(NamedTuple):
                 continue
             key = lock_key(self.ino, host)
             if locks:
-                operations.append(put(key, pack(session if host == own else self.sessions[host], locks)))
+                operations.append(
+                    put(key, pack(session if host == own else self.sessions.get(host, 0), locks))
+                )
             elif host in self.records:
                 operations.append(delete(key))
         return operations
@@ -119,14 +131,22 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
         for key, record in volume.store.range(prefix, prefix_end(prefix))
     }
     sessions, parts = dict[int, int](), dict[int, Table]()
+    left: Table = ()  # by clients
     for host, record in records.items():
         session, table = unpack(host, record.value)
         if is_live(volume, host, session):
             sessions[host], parts[host] = session, table
+        else:
+            left += table if host == PARKED else parked(table, volume.now())
     own = volume.store.node_id
     counted = frozenset(host for host in parts if host == own or not alone)
     table = tuple(lock for host, part in parts.items() if host in counted for lock in part)
-    return LockRows(ino, records, sessions, parts, counted, table)
+    if not left:
+        return LockRows(ino, records, sessions, parts, counted, table)
+    if PARKED in records:
+        parts[PARKED] = unpack(PARKED, records[PARKED].value)[1]
+    in_grace, lapsed = by_age(left, volume.now())
+    return LockRows(ino, records, sessions, parts, counted | {PARKED}, table + in_grace, lapsed)
 
 
 def is_live(volume: LockHost, host: int, session: int) -> bool:

@@ -10,6 +10,7 @@ from aspenfs.file_locks.changes import LockRequest
 from aspenfs.file_locks.delegations import Validity, is_delegation
 from aspenfs.file_locks.keys import kept_locks_key
 from aspenfs.file_locks.losses import LostLocks, decode_table
+from aspenfs.file_locks.parking import shown
 from aspenfs.file_locks.ports import LockHost, LockSession
 from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import delete, put
@@ -22,7 +23,8 @@ class LockTables:
         self.waiting: dict[int, list[LockRequest]] = {}
         # The locks of each file, while this node has been alone since the mount. None: they are in rows.
         self.kept: dict[int, Table] | None = None
-        self.all_kept = False  # nothing is in rows
+        self.all_kept = False  # nothing is in rows, apart from the files `in_rows`
+        self.in_rows: set[int] = set()  # parked locks must outlast a reboot
         self.facts = volume.table("files.locks")
         # For a successor, by file: its fence, whether its locks are kept in memory, and this node's locks.
         # Under a delegation these are the only copy.
@@ -74,7 +76,7 @@ class LockTables:
                 elif not lock.is_flock:
                     locks += (answers or {}).get((ino, lock.host), (lock,))
             for lock in sorted(locks, key=lambda lock: (lock.ticket, lock.since)):
-                yield ino, lock
+                yield ino, shown(lock)
 
     def keep(self, ino: int, table: Table) -> None:
         """Stores the locks of a file in memory."""
@@ -127,7 +129,7 @@ class LockTables:
             return
         elif self.store.alone and self.session.created and "kept" not in self.facts:
             await self.declare(lock_rows.in_memory(self.session.created))
-            self.kept, self.all_kept = {}, True
+            self.kept, self.all_kept, self.in_rows = {}, True, set(lock_rows.files(self.volume))
         else:
             await self.declare(None)
         self.facts["kept"] = self.kept is not None
@@ -146,6 +148,7 @@ class LockTables:
             self.losses.set_forfeited(ino, still_held(table))
         in_rows = [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]
         self.all_kept = self.kept is not None and self.store.alone and not in_rows
+        self.in_rows = set(stored)
         return in_rows
 
     async def use_rows(self) -> None:

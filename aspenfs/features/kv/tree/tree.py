@@ -270,11 +270,15 @@ class KVTree(Tree):
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await create_now(self.space, self.space.file(ino))
+        locks, found = self.identify(ino)
+        await locks.lock(found, wanted, waits=waits, readable=partial(self.mount.wait_invalidated, ino))
+
+    def identify(self, ino: int) -> tuple[KeyLocks, FileInode]:
+        """Gives a file that is about to be locked its number for the lock manager."""
         locks, found, number = self._lockable(ino)
-        readable = partial(self.mount.wait_invalidated, ino)
         if locks.identify(found, number):
             self.mount.inode_changed(ino)
-        await locks.lock(found, wanted, waits=waits, readable=readable)
+        return locks, found
 
     async def unlock(self, ino: int, owner: Lock) -> None:
         locks, found, _ = self._lockable(ino)

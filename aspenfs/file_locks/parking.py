@@ -1,0 +1,76 @@
+"""The rules by which the locks of a client mount outlast its member (docs/dev/design/locks.md, "Clients").
+
+Such a lock carries its client's *tag*. When its session or its member ends, it is *parked* in a row that
+belongs to no node. There it excludes others for a grace period. After that it has *lapsed*: it yields to the
+first lock that conflicts, and until then it proves that there was none.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from aspenfs.limits import LOCKS_MAX, SESSION_TTL_MS
+from aspenfs.vfs.lock_table import Lock, Table, blocking_locks
+
+PARKED: Final = 0  # the host of parked locks; their `since` is the start of the grace period
+GRACE_NS: Final = SESSION_TTL_MS * 1_000_000
+KEPT_NS: Final = 4 * 86_400 * 10**9  # of a lapsed lock: a laptop sleeps through a long weekend
+# A tag is in `pid`, above all real ones, and in `since`, below the millisecond. Older releases keep both.
+_PID_BITS, _SINCE_BITS = 30, 20
+_SINCE_MASK: Final = (1 << _SINCE_BITS) - 1
+
+
+def make_tag(digest: bytes) -> int:
+    top = 1 << _PID_BITS + _SINCE_BITS
+    return top | int.from_bytes(digest, "big") % top
+
+
+def tag_of(lock: Lock) -> int:
+    """Returns the tag of a lock's client, or 0 for a lock that cannot be reclaimed."""
+    return lock.pid << _SINCE_BITS | lock.since & _SINCE_MASK if lock.pid >> _PID_BITS else 0
+
+
+def with_tag(lock: Lock, tag: int) -> Lock:
+    if not tag:
+        return lock
+    return lock._replace(pid=tag >> _SINCE_BITS, since=lock.since & ~_SINCE_MASK | tag & _SINCE_MASK)
+
+
+def shown(lock: Lock) -> Lock:
+    """Returns a lock as processes and operators see it: a client's has the pid 0."""
+    return lock._replace(pid=0) if tag_of(lock) else lock
+
+
+def parked(locks: Iterable[Lock], since: int) -> Table:
+    """Returns the held locks of clients among `locks`, parked. A delegation becomes a lock of the file."""
+    return tuple(
+        with_tag(lock._replace(host=PARKED, owner=max(lock.owner, 0), handle=0, since=since), tag)
+        for lock in locks
+        if (tag := tag_of(lock)) and not lock.ticket
+    )
+
+
+def by_age(locks: Table, now: int) -> tuple[Table, Table]:
+    """Splits parked locks into those in their grace period and the lapsed ones that are still kept. A wrong
+    clock can shorten or double that period, but gives no lock two holders.
+    """
+    lapsed = tuple(lock for lock in locks if GRACE_NS <= abs(now - lock.since) < KEPT_NS)
+    return tuple(lock for lock in locks if abs(now - lock.since) < GRACE_NS), lapsed[-LOCKS_MAX:]
+
+
+def unopposed(lapsed: Table, table: Table) -> Table:
+    return tuple(lock for lock in lapsed if not blocking_locks(table, lock))
+
+
+def includes(held: Iterable[Lock], wanted: Table) -> bool:
+    """Whether each byte of the `wanted` locks is locked at least as strongly by the `held` ones."""
+    spans: dict[tuple[bool, bool], list[list[int]]] = {}
+    for lock in sorted(held, key=lambda lock: lock.start):
+        for is_exclusive in {False, lock.is_exclusive}:
+            joined = spans.setdefault((lock.is_flock, is_exclusive), [])
+            if joined and lock.start <= joined[-1][1] + 1:
+                joined[-1][1] = max(joined[-1][1], lock.end)
+            else:
+                joined.append([lock.start, lock.end])
+    return all(
+        any(low <= one.start and one.end <= high for low, high in spans.get(one[2:4], ())) for one in wanted
+    )

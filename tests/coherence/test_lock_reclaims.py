@@ -1,0 +1,128 @@
+"""The locks of a client mount outlast its member, and a reclaim never makes or steals one."""
+
+import pytest
+import trio
+
+from aspenfs import limits
+from aspenfs.features.files.core import layout
+from aspenfs.file_locks.parking import GRACE_NS, KEPT_NS, by_age, make_tag, parked, with_tag
+from aspenfs.state_machine.levels import LOCK_DELEGATIONS
+from tests.support.coherence.hosts import run
+from tests.support.coherence.locks import INO, lock, start_waiting, table, tries
+
+TAG, OTHER_TAG = make_tag(b"one"), make_tag(b"two")
+MINE = with_tag(lock(7, end=9), TAG)
+GRACE_S = GRACE_NS / 1e9
+
+
+def with_holder(test, held=MINE, *, is_delegated=False):
+    """Runs a test on three hosts, the first of which has a client's lock."""
+
+    async def main(hosts):
+        a, b, c = [await hosts.host(node_id, mode="wsync") for node_id in (1, 2, 3)]
+        await a.store.require_level(LOCK_DELEGATIONS)
+        for _ in range(is_delegated * (limits.LOCKS_IN_A_ROW + 1)):
+            assert await tries(a, INO, held)
+            await a.tree.unlock(INO, held)
+        assert await tries(a, INO, held)
+        assert (INO in a.tree.locks.delegations.open) == is_delegated
+        await hosts.everywhere()
+        await test(hosts, a, b, c)
+
+    run(main)
+
+
+async def reclaims(host, wanted=MINE, tag=TAG, changed_ns=0):
+    return await host.tree.locks.reclaim(INO, tag, [(with_tag(wanted, tag),)], changed_ns) == 0
+
+
+async def depart(host, *, parks=True, has_grace=True):
+    await host.tree.locks.depart(TAG, {MINE.handle}, parks=parks, has_grace=has_grace)
+
+
+@pytest.mark.parametrize("is_delegated", [False, True])
+@pytest.mark.parametrize("end", ["departure", "unmount", "kill", "none"])
+def test_a_client_gets_its_lock_back_ahead_of_a_waiting_host(end, is_delegated):
+    async def test(hosts, a, b, c):
+        if end == "kill":
+            a.kill()
+        elif end != "none":
+            await (a.unmount() if end == "unmount" else depart(a))
+        results = start_waiting(c)
+        await trio.sleep(GRACE_S / 3)
+        assert not await reclaims(b, tag=OTHER_TAG)
+        assert await reclaims(b)
+        await trio.sleep(3 * GRACE_S)
+        assert (results, table(c)) == ([], [(2, False), (3, True)])
+        await b.tree.unlock(INO, MINE)
+        await trio.sleep(1)
+        assert results == [None]
+
+    with_holder(test, is_delegated=is_delegated)
+
+
+def test_a_waiting_host_gets_the_lock_after_the_grace_period_and_the_client_then_never():
+    async def test(hosts, a, b, c):
+        await depart(a)
+        results = start_waiting(c)
+        await trio.sleep(GRACE_S + 2)
+        assert results == [None]
+        await c.tree.unlock(INO, lock())
+        assert not await reclaims(b)
+        assert not list(hosts.rows(layout.LOCK_PREFIX))
+
+    with_holder(test)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_lapsed_lock_outlasts_other_ranges_but_no_change_of_its_file(is_changed):
+    async def test(hosts, a, b, c):
+        await depart(a, has_grace=False)
+        for _ in range(2 * limits.LOCKS_IN_A_ROW):
+            assert await tries(c, INO, lock(start=10))
+        await trio.sleep(2 * GRACE_S)
+        assert await reclaims(b, changed_ns=is_changed * hosts.clock.time_ns()) != is_changed
+
+    with_holder(test)
+
+
+@pytest.mark.parametrize("is_delegated", [False, True])
+def test_an_evicted_client_reclaims_nothing(is_delegated):
+    async def test(hosts, a, b, c):
+        await depart(a, parks=False)
+        assert not await reclaims(b)
+
+    with_holder(test, is_delegated=is_delegated)
+
+
+@pytest.mark.parametrize("more", [{"end": 10}, {"is_exclusive": True}, {"is_flock": True}])
+def test_a_reclaim_gives_no_more_than_the_client_had(more):
+    shared = MINE._replace(is_exclusive=False)
+
+    async def test(hosts, a, b, c):
+        assert await b.tree.locks.reclaim(INO, TAG, [(shared._replace(**more),), (shared,)], 0) == 1
+
+    with_holder(test, shared)
+
+
+def test_a_clients_delegation_hides_no_lock_of_anybody_else():
+    async def test(hosts, a, b, c):
+        assert await tries(a, INO, lock(start=10))
+        assert not await reclaims(b, lock())
+        assert not await tries(c, INO, lock(start=10))
+
+    with_holder(test, is_delegated=True)
+
+
+def test_a_lock_that_its_client_does_not_reclaim_is_free_at_once():
+    async def test(hosts, a, b, c):
+        await depart(a)
+        assert not await tries(c, INO, lock())
+        await b.tree.locks.drop_unclaimed(TAG, trio.lowlevel.checkpoint)
+        assert await tries(c, INO, lock())
+
+    with_holder(test)
+
+
+def test_a_lapsed_lock_is_not_kept_for_ever():
+    assert by_age(parked([MINE], 0), KEPT_NS + GRACE_NS) == ((), ())
