@@ -28,7 +28,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
-from aspenfs.features.client_mounts.core.export import paths_text
+from aspenfs.features.client_mounts.core.export import paths_text, users_text
 from aspenfs.fuse import mounts
 from aspenfs.host import installation_guard, installed
 from aspenfs.host.display import loss_text
@@ -222,7 +222,8 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
 
 def _print_client(client: Mapping[str, Any]) -> None:
     export, time = client["export"], format_duration(client["seconds"])
-    click.echo(f"  export {export['name']}: {paths_text(export)}; it acts as {export['uid']}:{export['gid']}")
+    users = users_text(export, f"{export['uid']}:{export['gid']}")
+    click.echo(f"  export {export['name']}: {paths_text(export)}; it acts as {users}")
     if client["connected"]:
         click.echo(f"  connected to {client['member']} at {client['address']} for {time}")
     else:

@@ -21,6 +21,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.control.command import Call, Command
 from aspenfs.control.server import ControlServer
 from aspenfs.daemon.cache_expiry import TICK_S
+from aspenfs.daemon.client_users import name_callers
 from aspenfs.daemon.inotify import Inotify
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import MountCallbacks
@@ -32,6 +33,7 @@ from aspenfs.features.client_mounts.core.protocol import SLOW
 from aspenfs.features.client_mounts.service import dial
 from aspenfs.features.client_mounts.service.inotify import RemoteWatches
 from aspenfs.features.client_mounts.service.link import WAIT_S, MemberLink
+from aspenfs.features.client_mounts.service.subtree import follow_subtree
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.snapshots import RemoteSnapshots
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
@@ -122,6 +124,7 @@ class Client:
             nursery.start_soon(link.run, remote, lambda: bool(remote.files.by_number))
             if options.subtree != "/":
                 await filesystem.inodes.use_subtree(os.fsencode(options.subtree))
+                nursery.start_soon(follow_subtree, remote, options.subtree)
             control = ControlServer(self._status, {"sync": Command(self._sync)}, release=installed.release())
             await nursery.start(control.serve, str(self._directory.control_socket))
             nursery.start_soon(repeat, TICK_S, self._tick)
@@ -131,7 +134,9 @@ class Client:
                 nursery.start_soon(takeover.listen, self._stop.set, self._keeper_gone)
                 takeover.begin_serving()
             gc.freeze()
-            operations = Operations(filesystem, self._overrides)
+            has_acls = self._facts.setdefault("acl", bool(remote.export.trust) and not self._is_kept)
+            operations = Operations(filesystem, self._overrides, acl=has_acls)
+            name_callers(operations, remote)
             calls = {**ExtraRequests(operations).handlers(), **lock_calls(filesystem)}
             initialised = handshake.Handshake(_FLAGS, unwanted=handshake.ASYNC_DIO).initialised
             echo = Echo(operations, options.mountpoint)
@@ -327,7 +332,7 @@ class Client:
                 f"{options.client} names only a replaced CA and cannot be updated, so a new mount may fail"
             )
             warnings.append((cause, self._new_line()))
-        warnings += self._value_failures.warnings()
+        warnings += *remote.warnings(), *self._value_failures.warnings()
         warnings += (warning for source in self._warnings for warning in source())
         lost_files, lost_locks, lost_at_s = self._losses()
         if time.time() - lost_at_s < _LOSS_WARNING_S:
@@ -338,6 +343,9 @@ class Client:
             warnings.append(
                 (f"the export has {new[0]}/ now, which this mount does not show", "run `aspen restart`")
             )
+        if remote.export.trust and not self._facts.get("acl", True):
+            cause = "the export trusts this host's users now, and this kernel does not check their ACLs"
+            warnings.append((cause, "unmount, and mount again"))
         installation = installation_guard.pinned()
         return {
             "name": link.credentials.cluster,

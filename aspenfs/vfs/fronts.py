@@ -65,7 +65,7 @@ class Fronts:
             self._pass(tree, parent, Invalidation(parent=parent, name=name, child=child), but)
 
     def _pass(self, tree: Tree, ino: int, invalidation: Invalidation, but: Front | None) -> None:
-        for front in self.holders.get((tree, ino), ()):
+        for front in tuple(self.holders.get((tree, ino), ())):
             if front is not but:
                 front.invalidate(tree, invalidation)
 

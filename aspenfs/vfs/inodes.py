@@ -197,14 +197,15 @@ class MountInodes:
         """
         parts = [part for part in path.split(b"/") if part]
         if self.root_number == ROOT_INODE:
-            await self._walk_to_root(path, parts)
+            await self.walk_to_root(path)
         for tree in self.trees:
             tree.show_subtree(parts)
 
-    async def _walk_to_root(self, path: bytes, parts: Sequence[bytes]) -> None:
-        tree, ino = self.root
+    async def walk_to_root(self, path: bytes) -> None:
+        """Makes the directory that has `path` now the root. Raises like `use_subtree`."""
+        tree, ino = self.trees[0], ROOT_INODE
         shown = path.decode(errors="replace")
-        for part in parts:
+        for part in filter(None, path.split(b"/")):
             try:
                 tree, attr = await self.walk(tree, ino, part)
             except errors.NotFound:

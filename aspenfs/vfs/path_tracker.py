@@ -190,10 +190,11 @@ class PathTracker:
             self._outdated[(*name, inode)] = self._changes, self._ticks
             self._bypassed.pop((*name, inode), None)
 
-    def all_changed(self) -> None:
-        """Marks every cached name as outdated."""
+    def all_changed(self, directory: int | None = None) -> None:
+        """Marks every cached name as outdated, or those in one directory."""
         for name in [name for period in self._periods for name in period.cached]:
-            self.changed(name)
+            if directory in (None, name[0]):
+                self.changed(name)
 
     def keep_inherited(self) -> None:
         """Tracks the names of the period that begins now for the long timeout of a single node. For kernels

@@ -38,11 +38,11 @@ def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: b
 
     The kernel would treat the file as the caller's own and skip the permission check. So this raises Stale,
     which makes the kernel look the name up and check. Root is exempt, and so is an owner whose permission
-    bits allow the open.
+    bits allow the open, unless they only stand for the `maker` on a client.
     """
     may_open = LocalUser.of(caller.uid, caller.gid).may(access_of(flags), attr.mode, attr.uid, attr.gid)
     owns = owners_shown and caller.uid == attr.uid and may_open
-    if caller.uid and not owns:
+    if (caller.uid and not owns) or getattr(caller, "maker", False):
         raise errors.Stale(f"inode {attr.ino} was created by another node")
 
 
@@ -82,13 +82,16 @@ def check_owner(attr: Attr, caller: Caller) -> None:
 
 def in_group(caller: ProcessIds, gid: int) -> bool:
     """Whether a process belongs to a group. False for a supplementary group if the daemon cannot see the
-    process in /proc.
+    process in /proc. The user of a client brings its `groups` along.
     """
-    if caller.gid == gid:
-        return True
+    return caller.gid == gid or gid in (getattr(caller, "groups", ()) or groups_of(caller.pid))
+
+
+def groups_of(pid: int) -> tuple[int, ...]:
+    """Returns the supplementary groups of a thread; none if /proc does not show it."""
     try:
-        status = Path(f"/proc/{caller.pid}/status").read_bytes()
+        status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
-        return False
+        return ()
     groups = re.search(rb"^Groups:(.*)$", status, re.MULTILINE)
-    return groups is not None and str(gid).encode() in groups[1].split()
+    return () if groups is None else tuple(map(int, groups[1].split()))

@@ -524,6 +524,60 @@ def test_a_client_makes_nothing_privileged(world: World, user: int) -> None:
         assert stat.S_IMODE(client.call("getattr", inode).attr.mode) == 0o755, index
 
 
+# --- the users of a client ---
+
+
+def trusting(world: World, trust: str) -> BareClient:
+    return world.connect(world.export(f"{world.name}-{trust}", trust=trust), abilities=("users",))
+
+
+def test_a_named_user_counts_only_as_far_as_the_export_trusts(world: World) -> None:
+    owners = {"user": (OTHER, 0), "group": (0, OTHER), "root": (0, 0)}
+    for name, ids in owners.items():
+        world.put("files", f"rw/{name}", True, 0o660, *ids)
+
+    def opened(client: BareClient, call: str = "open") -> list[str]:
+        rest = (0, False) if call == "open" else (0,)
+        found = {name: client.find(world.path("files"), name) for name in owners}
+        return [name for name in owners if client.verdict(call, found[name], next(_numbers), *rest) == "ok"]
+
+    none, users, root = (trusting(world, trust) for trust in ("none", "users", "root"))
+    assert opened(none, "reopen") == opened(none.act_as(OTHER, OTHER)) == opened(none.act_as(0, 0)) == []
+    assert opened(world.connect(users.credentials), "reopen") == []  # as a client of release 0.3.0
+    assert opened(users, "reopen") == ["user", "group"]
+    assert opened(users) == opened(root) == opened(users.act_as(0, 0)) == opened(users.act_as(7, 0, 0)) == []
+    assert opened(users.act_as(7, 7, OTHER)) == ["group"]
+    assert opened(root.act_as(0, 0)) == list(owners)
+    give = "setattr", root.find(world.path("files"), "user"), change(uid=7)
+    assert [root.act_as(uid, uid).verdict(*give) for uid in (OTHER, 0)] == ["NotPermitted", "ok"]
+    with pytest.raises(errors.InvalidArgument, match="--trust root"):
+        world.export("unsquashed", trust="users", user=0)
+
+
+def test_a_trusted_root_stays_inside_the_export_and_is_nobody_special_in_secrets(world: World) -> None:
+    world.put("files", "rw/program", True, 0o4755)
+    client = trusting(world, "root").act_as(0, 0)
+    rw, program = client.find(world.path("files")), client.find(world.path("files"), "program")
+    assert client.call("setattr", program, change(uid=0)).attr.mode == stat.S_IFREG | 0o755
+    assert client.verdict("setattr", program, change(mode=0o4755)) == "NotPermitted"
+    assert client.verdict("setxattr", program, acl.ACCESS, b"") == "NotPermitted"
+    for tree in TREES:
+        assert set(client.verdicts(all_calls(top(world.path(tree, "rwx")), rw))) == {"Stale"}
+        assert set(client.verdicts(directory_changes(top(world.path(tree, "ro"))))) == {"ReadOnly"}
+    assert client.call("lookup", top(world.path(TREES[2])), b"f").attr.uid == USER
+
+
+def test_a_maker_gets_no_file_that_exists_and_counts_only_on_its_client(world: World) -> None:
+    client, rw = world.connect(abilities=("users",)).act_as(7, 8), top(world.path("files"))
+    assert client.verdict("create", rw, b"f", 900, 0o644, os.O_RDWR) == "Stale"
+    assert client.call("link", client.find(world.path("files"), "f"), rw, b"second").attr.uid == USER
+    assert client.call("mkdir", rw, b"new", 0o700).attr[3:5] == (~7, ~8)
+    for other in (world.connect(), world.connect(world.add_client(), abilities=("users",))):
+        assert other.call("lookup", rw, b"new").attr.uid == USER
+    os.chown(world.at("files", "rw/new"), OTHER, OTHER)
+    assert client.call("lookup", rw, b"new").attr.uid == OTHER
+
+
 # --- secrets and the token ---
 
 
@@ -551,7 +605,6 @@ def test_no_name_leads_to_a_secret_outside_the_path(world: World, is_wide: bool)
         "secrets/secret",
         f"secrets/secret/{world.name}",
         f"{path}x",
-        f"{path}.d",
     ]
     assert set(client.verdicts(("listing", top(one), None, None) for one in others)) == {"Stale"}
     ro = client.find(world.path(TREES[2], "ro"), "f")
@@ -565,6 +618,19 @@ def test_no_name_leads_to_a_secret_outside_the_path(world: World, is_wide: bool)
     ):
         with pytest.raises(errors.InvalidArgument):
             world.export("refused", one)
+
+
+def test_the_fields_of_an_exported_secret_lead_to_no_other_secret(world: World) -> None:
+    world.server.write("sys/policies/acl/reader", policy='path "*" { capabilities = ["read", "list"] }')
+    client, path = world.connect(world.token("reader")), world.path(TREES[2], "rw.d")
+    world.put_secret("rw.d", CANARY)
+    assert client.verdict("open", top(path), 900, 0, True) == "NotFound"
+    world.put_secret("rw", "its own")
+    fields, field = client.find(path), client.find(path, "value")
+    assert client.content(field) == b"its own"
+    assert client.call("lookup_all", fields, [b"%value"]).result == (False,)
+    world.put_secret("rw.d/value", CANARY)
+    assert "ok" not in client.verdicts(all_calls(fields, fields) + all_calls(field, fields))
 
 
 def test_each_read_of_a_secret_is_audited_under_the_name_of_its_client(

@@ -83,7 +83,9 @@ class BareClient:
         *,
         id_: bytes = b"",
         reads: bool = True,
+        abilities: tuple[str, ...] = (),
     ) -> None:
+        self._abilities, self._user = abilities, ()
         self._loop, self.credentials, self.id = loop, credentials, id_ or os.urandom(ID_BYTES)
         self._numbers, self._outcomes = itertools.count(1), dict[int, Any]()
         self._changed, self._sending, self._scope = threading.Condition(), trio.Lock(), trio.CancelScope()
@@ -94,7 +96,9 @@ class BareClient:
     async def _attach(self, address: str, reads: bool) -> TlsStream:
         if (known := self.credentials.fingerprints) not in _AUTHORITIES:
             _AUTHORITIES[known] = await dial.fetch_authorities(address, known)
-        greeting = Attach(self.id, self.credentials.token, self.credentials.export, "bare", "0")
+        greeting = Attach(
+            self.id, self.credentials.token, self.credentials.export, "bare", "0", abilities=self._abilities
+        )
         stream, self.attached, _ = await dial.attach(address, _AUTHORITIES[known], greeting)
         self._stream = stream
         trio.lowlevel.spawn_system_task(self._serve, reads)
@@ -146,6 +150,11 @@ class BareClient:
                         self._scope.cancel()
             self._changed.notify_all()
 
+    def act_as(self, uid: int, gid: int, *groups: int) -> "BareClient":
+        """Names this user in all further calls."""
+        self._user = ((uid, gid, groups),)
+        return self
+
     def stay_for_goodbye(self) -> None:
         """Keeps the connection open after a goodbye, until the member closes it."""
         self._stays = True
@@ -161,7 +170,7 @@ class BareClient:
 
     def start_all(self, calls: Iterable[Sequence[Any]], path: Sequence[Any] = ()) -> list[int]:
         """Sends calls, each a name and arguments, in one piece. Returns their numbers."""
-        made = [(next(self._numbers), name, arguments, path) for name, *arguments in calls]
+        made = [(next(self._numbers), name, arguments, path, *self._user) for name, *arguments in calls]
         self.send(b"".join(frame(PeerFrameType.REQUEST, msgpack.packb(one)) for one in made))
         return [one[0] for one in made]
 

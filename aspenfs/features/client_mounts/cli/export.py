@@ -3,9 +3,10 @@
 import grp
 import os
 import pwd
+import re
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -20,7 +21,9 @@ from aspenfs.features.client_mounts.cli.client import (
     line_params,
     print_line,
 )
-from aspenfs.features.client_mounts.core.export import paths_text
+from aspenfs.features.client_mounts.core.export import TRUSTS, paths_text, users_text
+
+_MISTYPED: Final = re.compile(r":(r[ow0]?|wr?|or|read.?(only|write))(,[^/]*)?$", re.IGNORECASE)
 
 
 @click.group(
@@ -54,15 +57,20 @@ def _user(ctx: click.Context, param: click.Parameter, text: str | None) -> list[
 
 def _path(text: str, mountpoint: str, *, read_only: bool) -> tuple[bytes, bool]:
     """Returns a path relative to the top of the tree, and whether it is writable."""
-    path = text.removesuffix(":ro")
-    return os.fsencode(path.removeprefix(mountpoint + "/")), not read_only and path == text
+    path, suffix = (text[:-3], text[-3:]) if text.endswith((":ro", ":rw")) else (text, "")
+    if read_only and suffix == ":rw":
+        raise click.UsageError(f"{text} contradicts --read-only: put :ro behind the other paths instead")
+    path = path.removeprefix(mountpoint + "/")
+    if path.lstrip("./").startswith("secrets/") and _MISTYPED.search(path):  # the others must exist
+        raise click.UsageError(f"{text}: a path ends in :ro or :rw; if this is its name, put a / behind it")
+    return os.fsencode(path), not read_only and suffix != ":ro"
 
 
 def _user_text(described: Mapping[str, Any]) -> str:
     ids = f"{described['uid']}:{described['gid']}"
     with suppress(KeyError):
-        return f"{pwd.getpwuid(described['uid']).pw_name} ({ids})"
-    return ids
+        ids = f"{pwd.getpwuid(described['uid']).pw_name} ({ids})"
+    return users_text(described, ids)
 
 
 @export.command(
@@ -71,10 +79,11 @@ Examples:
   aspen export create builds files/builds secrets/secret/ci:ro --user builder
   aspen export create config kv/app files/etc --read-only --client web
   aspen export create builds files/builds files/cache --replace
+  aspen export create homes files/home --trust users
 
 \b
-With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "gid", "older_snapshots"}}}},
-and unless it replaces one, {LINE_JSON}.
+With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "gid", "trust",
+"older_snapshots"}}}}, and unless it replaces one, {LINE_JSON}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -86,7 +95,13 @@ and unless it replaces one, {LINE_JSON}.
     metavar="USER[:GROUP]",
     callback=_user,
     help="As whom its clients act. Default: the owner of the first directory that is not root's, preferring "
-    "writable ones; root if all are root's; for secrets, nobody.",
+    "writable ones; root if all are root's; for secrets and with --trust, nobody.",
+)
+@click.option(
+    "--trust",
+    type=click.Choice(TRUSTS),
+    help="With users, each user of a client acts with its own uid and groups, as in NFS, and root as --user "
+    "(root_squash). With root, root stays root. Default: none.",
 )
 @click.option(
     "--older-snapshots/--no-older-snapshots",
@@ -106,6 +121,7 @@ def create(
     paths: tuple[str, ...],
     read_only: bool,
     user: list[int] | None,
+    trust: str | None,
     older_snapshots: bool | None,
     client_name: str | None,
     replace: bool,
@@ -128,8 +144,16 @@ def create(
         wanted = {"paths": [_path(path, mountpoint, read_only=read_only) for path in paths], "user": user}
         line = line_params(client_name or name, ttl_ms, pinned)
         made = control.call(
-            "export.create", name=name, replace=replace, older_snapshots=older_snapshots, **wanted, **line
+            "export.create",
+            name=name,
+            replace=replace,
+            older_snapshots=older_snapshots,
+            trust=trust,
+            **wanted,
+            **line,
         ).result
+    if trust not in (None, made["export"].get("trust", "none")):
+        raise click.ClickException("this daemon ignores --trust: run `aspen restart`, and then use --replace")
     if user is None and not replace and made["export"]["uid"] == 0:
         click.echo("aspen: its clients act as root, who owns its paths; --user chooses another", err=True)
     if not (quiet or as_json):
@@ -144,7 +168,7 @@ def create(
 
 @export.command(
     "list",
-    epilog=f'With --json: [{{"name", "paths", "uid", "gid", "older_snapshots", "clients"}}].\n\n'
+    epilog=f'With --json: [{{"name", "paths", "uid", "gid", "trust", "older_snapshots", "clients"}}].\n\n'
     f"{EXIT_CODES_HELP}",
 )
 @json_option

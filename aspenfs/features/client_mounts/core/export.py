@@ -12,6 +12,8 @@ from aspenfs.limits import NAME_BYTES_MAX
 TREES: Final = ("files", "kv", "secrets", ".snapshots")  # an index is a part of inode numbers on the wire
 FILES, KV, SECRETS, SNAPSHOTS = range(len(TREES))
 ENVIRONMENT: Final = b"secrets/.env"
+TRUSTS: Final = ("none", "users", "root")  # which users of its clients an export takes for what they claim
+TRUST_NONE, TRUST_USERS, TRUST_ROOT = range(len(TRUSTS))
 PATHS_MAX: Final = 64  # of one export
 PATH_BYTES_MAX: Final = 1024
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
@@ -48,7 +50,7 @@ SNAPSHOTS_PATH: Final = ExportPath(b".snapshots/top", is_writable=False)
 class Export(NamedTuple):
     """`snapshots_after` has a revision for each of `in_snapshots`: only later snapshots show that path. If it
     is empty, all do. `companions` are the read-only paths that come with those of secrets/: environment
-    files, and the public files of a CA. A member adds them when it reads the export.
+    files, fields, and the public files of a CA. A member adds them when it reads the export.
     """
 
     name: str
@@ -57,12 +59,14 @@ class Export(NamedTuple):
     gid: int
     snapshots_after: tuple[int, ...] = ()
     companions: tuple[bytes, ...] = ()
+    trust: int = TRUST_NONE
 
     @classmethod
     def from_fields(cls, fields: Any) -> "Export":
         """Rebuilds an export from its msgpack form. A later release may append fields."""
         name, paths, uid, gid, *more = fields
-        return cls(name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid, *map(tuple, more[:2]))
+        later: list[Any] = [*map(tuple, more[:2]), *more[2:3]]
+        return cls(name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid, *later)
 
     def without_older_snapshots(self, revision: int, former: "Export | None") -> "Export":
         """Returns the export without the snapshots up to `revision`, apart from what `former` has shown."""
@@ -89,6 +93,11 @@ class Export(NamedTuple):
         return (*paths, SNAPSHOTS_PATH) if self.in_snapshots else paths
 
     @property
+    def field_paths(self) -> tuple[bytes, ...]:
+        """The companions NAME.d, which have the fields of a secret that is exported by its name."""
+        return tuple(one for path in self.paths if (one := path.path + b".d") in self.companions)
+
+    @property
     def has_environment(self) -> bool:
         return any(is_within(path, ENVIRONMENT) for path in self.companions)
 
@@ -96,7 +105,14 @@ class Export(NamedTuple):
         """Returns the export as `aspen export list --json` shows it."""
         paths = [{"path": str(path), "read_only": not path.is_writable} for path in self.paths]
         older = bool(self.in_snapshots) and not min(self.snapshots_after, default=0)
-        return {"name": self.name, "paths": paths, "uid": self.uid, "gid": self.gid, "older_snapshots": older}
+        return {
+            "name": self.name,
+            "paths": paths,
+            "uid": self.uid,
+            "gid": self.gid,
+            "older_snapshots": older,
+            "trust": TRUSTS[self.trust],
+        }
 
 
 def is_within(path: bytes, directory: bytes) -> bool:
@@ -106,6 +122,12 @@ def is_within(path: bytes, directory: bytes) -> bool:
 def paths_text(described: Mapping[str, Any]) -> str:
     """Returns the paths of `Export.described` as `aspen export create` takes them."""
     return " ".join(one["path"] + (":ro" if one["read_only"] else "") for one in described["paths"])
+
+
+def users_text(described: Mapping[str, Any], own: str) -> str:
+    """Returns as whom the clients of `Export.described` act. `own` names the export's user."""
+    trusted = {"users": f"the calling user, and root as {own}", "root": "the calling user, also root"}
+    return trusted.get(described.get("trust", ""), own)
 
 
 def check_name(name: object, of: str) -> str:

@@ -36,11 +36,14 @@ METHODS: Final = tuple(_LOGIN_FIELDS)  # by which a client logs in
 _CHAIN_MAX: Final = 8  # certificates of a login
 # What this release knows beyond 0.3.0. Each side names its own, and uses only those that the other has named.
 ABILITIES: Final = (
+    "paths",  # the ticket of an exported path outweighs the number beside it; the notice MOVED
+    "users",  # a call may end in its user; an entry's negative uid or gid is an inverted one of the client
     "values",  # O_DRAFT and the calls for whole values
     "inotify",  # the calls watch, unwatch and writers
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
+WireUser = tuple[int, int, tuple[int, ...]]  # uid, gid and supplementary groups on the client
 WireStep = tuple[int, bytes, int]  # a negative directory stands for the path whose id is its complement
 
 
@@ -55,6 +58,7 @@ class Notice(IntEnum):
     TICKET = 6  # number, its new ticket; empty if no ticket leads to it any more
     CONTACT = 7  # addresses of the members, certificates of the CAs
     EXPIRY = 8  # seconds that the token of a client that logs in has left
+    MOVED = 15  # number of the directory that an exported path of files/ has now or 0, the path's id
     WATCHED = 16  # index of a tree, a `Watched`, and the fields of that
 
 
@@ -192,11 +196,13 @@ def _is_cursor(value: Any) -> bool:
 
 _U32, _U63, _U64 = _integer(0, 1 << 32), _integer(0, 1 << 63), _integer(0, 1 << 64)
 _I64, _MODE = _integer(-(1 << 63), 1 << 63), _integer(0, 0o10000)
+_ID: Final = _integer(0, (1 << 32) - 1)  # of a user or group
 _INODE: Final = _fields(_U63, _bytes(TICKET_BYTES_MAX))
 _LOCK: Final = _fields(_U64, _is_flag, _is_flag, _U63, _U63, _U32)  # owner, flock, exclusive, start, end, pid
-_SETATTR: Final = _fields(*map(_optional, (_MODE, _U32, _U32, _U63, _I64, _I64, _I64)))
+_SETATTR: Final = _fields(*map(_optional, (_MODE, _ID, _ID, _U63, _I64, _I64, _I64)))
 _PATH: Final = _array(_fields(_I64, _is_name, _U63), ITEMS_MAX)
 _HANDLE: Final = _U63
+_USER: Final = _optional(_fields(_ID, _ID, _array(_ID, ITEMS_MAX)))
 _is_chain: Final = _array(_bytes(FRAME_BYTES_MAX), _CHAIN_MAX)
 
 # The arguments of each call. The methods of `service/calls.py` have their names.
@@ -261,18 +267,19 @@ class WireCall(NamedTuple):
     name: str
     arguments: tuple[Any, ...]
     path: tuple[WireStep, ...]
+    user: WireUser | None = None
 
 
 def check_call(value: Any) -> WireCall:
     """Returns the call in a decoded frame. Raises ProtocolError if no kernel could have caused it."""
-    if type(value) is not tuple or len(value) != len(WireCall._fields):
+    if type(value) is not tuple or not 4 <= len(value) <= len(WireCall._fields):
         raise errors.ProtocolError("a call is a number, a name, arguments and a path")
     call = WireCall(*value)
     if not _U63(call.number) or type(call.name) is not str or call.name not in _CALLS:
         raise errors.ProtocolError("a call that this member does not know")
-    if not _CALLS[call.name](call.arguments) or not _PATH(call.path):
+    if not _CALLS[call.name](call.arguments) or not _PATH(call.path) or not _USER(call.user):
         raise errors.ProtocolError(f"the call {call.name} has invalid arguments")
-    if call.path and call.name == LOCK_WAIT:  # it counts against no bound of bytes
+    if (call.path or call.user) and call.name == LOCK_WAIT:  # it counts against no bound of bytes
         raise errors.ProtocolError("a wait for a lock has no path")
     return call
 

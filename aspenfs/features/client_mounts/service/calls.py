@@ -18,11 +18,20 @@ from aspenfs import errors
 from aspenfs.features.client_mounts.core import protocol
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
 from aspenfs.features.client_mounts.core.protocol import XATTR_PREFIX, Reference, WireCall
+from aspenfs.features.client_mounts.service import makers
 from aspenfs.features.client_mounts.service.client_cache import ClientCache, Known
-from aspenfs.features.client_mounts.service.permissions import READ, SEARCH, WRITE, access_of, check_mode
+from aspenfs.features.client_mounts.service.permissions import (
+    READ,
+    SEARCH,
+    WRITE,
+    ExportUser,
+    access_of,
+    check_mode,
+)
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.limits import FILE_BYTES_MAX, MIB
+from aspenfs.vfs import acl
 from aspenfs.vfs.filesystem import retry_refusal
 from aspenfs.vfs.lock_table import END_MAX, Lock, with_lock, without_range
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
@@ -98,6 +107,7 @@ class ClientCall:
     ) -> None:
         self._session, self._cache, self._cursors, self._call = session, cache, cursors, call
         self._member, self._user = session.member, session.user
+        self._export = session.grant.stored.export
         self._filesystem, self._coherence = session.member.filesystem, session.member.coherence
         self.entries: list[tuple[Known, int, Attr]] = []
         self._used: list[Opened] = []
@@ -109,7 +119,12 @@ class ClientCall:
 
     def wire_entries(self) -> list[Any]:
         return [
-            (known.number, known.ticket, attr[1:], known.scope.tree.birth_time_ns(known.ino))
+            (
+                known.number,
+                known.ticket,
+                makers.shown(self._session, known.path.tree, attr)[1:],
+                known.scope.tree.birth_time_ns(known.ino),
+            )
             for known, _, attr in self.entries
         ]
 
@@ -125,14 +140,22 @@ class ClientCall:
     # --- the inodes of a call ---
 
     async def _find(self, reference: Reference, *, changes: bool = False) -> Known:
+        """Returns an inode of the call, and chooses the user for its tree."""
         known = await self._cache.find(reference)
+        is_named = self._session.names_users and known.path.tree != SECRETS
+        self._user = ExportUser.of_call(self._export, self._call) if is_named else self._session.user
         if changes and not known.path.is_writable:
             raise errors.ReadOnly("this path is exported read-only")
         return known
 
     async def _attr(self, known: Known) -> Attr:
         """Returns the attributes of an inode. Raises Stale if it has left the export, unless it is open."""
-        attr = await known.scope.tree.getattr(known.ino)
+        try:
+            attr = await known.scope.tree.getattr(known.ino)
+        except errors.NotFound:
+            if known.path.tree != KV or await known.scope.root(known.path) != known.ino:
+                raise
+            attr = self._member.kv.empty_attr(known.ino)
         if known.number not in self._session.open_counts and not known.is_inside():
             raise errors.Stale("this inode is no longer inside the export")
         return attr
@@ -162,7 +185,13 @@ class ClientCall:
         """Returns a directory in which the call changes a name, after the checks of its path."""
         parent = await self._find(reference, changes=True)
         await self._check_path(parent)
-        return parent, parent.scope.tree, await self._directory(parent, WRITE | SEARCH)
+        attr = await self._directory(parent, WRITE | SEARCH)
+        if parent.path.tree == KV:
+            await self._member.kv.make_if_empty(parent.path, parent.ino)
+        if self._call.user and not self._export.trust:
+            record = makers.record_for(self._session, self._call.user, parent.path.tree, attr)
+            self._user = self._user._replace(maker=record)
+        return parent, parent.scope.tree, attr
 
     async def _child(self, parent: Known, name: bytes) -> Attr | None:
         """Returns the attributes of an entry for a check of permissions, or None if it is absent."""
@@ -178,7 +207,12 @@ class ClientCall:
             self._user.check_removal(directory, child)
 
     def _give(self, beside: Known, attr: Attr) -> Known:
-        """Adds an inode to the answer that is below the same exported path as `beside`."""
+        """Adds an inode to the answer that is below the same exported path as `beside`. A kernel has one
+        inode for all hard links, so a file that was found below a writable path too stays writable.
+        """
+        if beside.path.tree == FILES and attr.nlink > 1 and not stat.S_ISDIR(attr.mode):
+            linked = self._cache.known.get(attr.ino, beside)
+            beside = linked if linked.path.is_writable > beside.path.is_writable else beside
         known = self._cache.keep(beside.path, attr.ino)
         self.entries.append((known, known.changes, attr))
         return known
@@ -253,8 +287,17 @@ class ClientCall:
         if files.volume.delegations.nowsync and not files.store.alone:
             await files.gate.sync()
 
+    async def _marked(self, parent: Known, attr: Attr) -> Attr:
+        """Records the maker of a new inode of files/. A key is created together with that record."""
+        if not self._user.maker or parent.path.tree != FILES or self._call.name == "link":
+            return attr
+        with suppress(errors.NotFound, errors.Stale):  # it is removed already
+            attr = await self._member.files.set_maker(attr.ino, self._user.maker)
+            self._announce(FILES, attr.ino, data=False)
+        return attr
+
     async def _made(self, parent: Known, attr: Attr) -> None:
-        self._give(parent, attr)
+        self._give(parent, await self._marked(parent, attr))
         await self._commit()
         await self._give_again(parent)
 
@@ -373,12 +416,15 @@ class ClientCall:
 
         async def change() -> Attr:
             attr = await self._existing(known)
-            allowed = await self._user.check_setattr(tree, attr, wanted, self._member.clock.time_ns())
+            allowed = makers.without_maker(self._session, known.path.tree, attr, wanted)
+            allowed = await self._user.check_setattr(tree, attr, allowed, self._member.clock.time_ns())
             if wanted.size is not None:
                 _check_regular(attr)
                 _check_end(wanted.size)
                 if not self._has_open_for_writing(known):
                     await self._user.check(tree, attr, WRITE)
+            if known.path.tree == KV:
+                await self._member.kv.make_if_empty(known.path, ino)
             return await tree.setattr(ino, allowed, self._user)
 
         try:
@@ -398,6 +444,8 @@ class ClientCall:
         known = await self._find(reference, changes=access == WRITE)
         await self._coherence.before_read(known.scope.tree, known.ino)
         attr = await self._existing(known)
+        if access == READ and self._export.trust and name in (acl.ACCESS, acl.DEFAULT):
+            return known
         if not name.startswith(XATTR_PREFIX) or not (stat.S_ISREG(attr.mode) or stat.S_ISDIR(attr.mode)):
             if access == WRITE:
                 raise errors.NotPermitted("a client sets only user.* attributes, of files and directories")
@@ -589,6 +637,12 @@ class ClientCall:
             else:
                 create = partial(tree.create, parent.ino, name, mode, flags, self._user)
                 attr, target = await self._change(create, (parent, name))
+            try:
+                attr = await self._marked(parent, attr)
+            except BaseException:
+                with trio.CancelScope(shield=True):
+                    await target.release()
+                raise
         await self._add(self._give(parent, attr), handle, flags, target, is_changed=True)
         if flags & os.O_TRUNC:  # the file may have existed
             self._announce(parent.path.tree, attr.ino, data=True)

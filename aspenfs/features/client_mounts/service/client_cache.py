@@ -8,6 +8,7 @@ enough, because this record has only inodes that the client was given.
 import hmac
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -91,6 +92,8 @@ class ClientCache:
     async def find(self, reference: Reference) -> Known:
         """Returns the inode of a call. Raises Stale unless it was given to a client of this export."""
         number, ticket = reference
+        if number in self.known and len(ticket) == PATH_ID_BYTES and not await self._is_top(number, ticket):
+            number = 0
         if number in self.known:
             return self.known[number]
         path = self._session.paths.get(ticket[:PATH_ID_BYTES])
@@ -103,6 +106,14 @@ class ClientCache:
         known = self.keep(path, await scope.root(path) if is_root else scope.resolve(description))
         self._notify((Notice.BOUND, known.number, ticket))
         return known
+
+    async def _is_top(self, number: int, path_id: bytes) -> bool:
+        """Whether an exported path still leads to a known inode."""
+        known = self.known[number]
+        with suppress(errors.NotFound):
+            is_whole = not known.path.names
+            return known.path.id == path_id and (is_whole or await known.scope.root(known.path) == known.ino)
+        return False
 
     def forget(self, numbers: Iterable[int]) -> None:
         """Drops inodes at the client's wish. It is told, since an answer on its way may give it one again."""

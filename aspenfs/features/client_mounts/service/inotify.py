@@ -40,9 +40,11 @@ class RemoteWatches:
     def _noticed(self, kind: int | None, number: int, *fields: Any) -> None:
         if kind == Notice.WATCHED:
             self._sources[number].receive(fields)
+        elif kind == Notice.MOVED and FILES in self._sources:
+            self._sources[FILES].retry_now()
         for source in self._sources.values() if kind is None else ():
             source.has_gap = True
-        if kind in (None, Notice.WATCHED, Notice.INODE):  # the last may concern a watch that is not found yet
+        if kind in (None, Notice.WATCHED, Notice.MOVED, Notice.INODE):  # the last: a watch may be new
             self.wake()
 
     async def call(self, name: str, *arguments: Any) -> Any:
@@ -83,6 +85,9 @@ class RemoteChanges(ChangeSource):
         self.too_many: set[Place] = set()
         self.has_gap = True  # the member has none of the watches
 
+    def retry_now(self) -> None:
+        self._due_s = dict.fromkeys(self._due_s, 0)
+
     def receive(self, notice: Sequence[Any]) -> None:
         if len(self._notices) >= _NOTICES_MAX:
             self.has_gap = True
@@ -110,7 +115,7 @@ class RemoteChanges(ChangeSource):
     def _references(self, ino: int) -> Iterator[tuple[Place, Any]]:
         if ino in self._inodes.stems:
             for name, path in self._inodes.stems[ino].items():
-                if isinstance(path, ExportPath):
+                if isinstance(path, ExportPath) and path.path not in self._watches.remote.export.field_paths:
                     yield (ino, name), (0, path.id)
         elif ino in self._inodes.by_ino:
             yield (ino, ITSELF), self._inodes.by_ino[ino]

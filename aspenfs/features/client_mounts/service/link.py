@@ -126,7 +126,7 @@ class MemberLink:
         self._sent: dict[int, _Pending] = {}  # by order, which is the call's number too
         self._weight = self._lock_waits = 0
         self._order = 1  # a successor's files count their inherited changes as the first call
-        self._pack = msgpack.Packer(default=_reference).pack
+        self._pack = msgpack.Packer(default=self._reference).pack
         self.now_s: Callable[[], float] = trio.lowlevel.current_clock().current_time
         self.attached: Attached | None = None  # of the last connection
         self.address: str = facts.get("session", ("",))[0]  # likewise
@@ -238,7 +238,8 @@ class MemberLink:
                 (above if isinstance(above, int) else above.number, name, below.number)
                 for above, name, below in call.path
             ]
-            payload = self._pack((call.order, call.name, call.arguments, path))
+            user = (call.user,) if call.user and self.knows("users") else ()
+            payload = self._pack((call.order, call.name, call.arguments, path, *user))
             if call.name == LOCK_WAIT:
                 self._lock_waits += 1
             else:
@@ -250,6 +251,10 @@ class MemberLink:
             self.call_count += 1
             if pending.sent is not None:
                 pending.sent.set()
+
+    def _reference(self, inode: RemoteInode) -> protocol.Reference:
+        """A member of release 0.3.0 looks an exported path up again only if it gets no number."""
+        return 0 if inode.is_top and not self.knows("paths") else inode.number, inode.ticket
 
     def _finish(self, pending: _Pending, error: errors.AspenError | None) -> None:
         call = pending.call
@@ -591,7 +596,3 @@ class MemberLink:
         if self.is_connected:
             with contextlib.suppress(errors.AspenError):
                 await self.run_call(RemoteCall("detach", (), is_repeatable=False))
-
-
-def _reference(inode: RemoteInode) -> tuple[int, bytes]:
-    return inode.number, inode.ticket

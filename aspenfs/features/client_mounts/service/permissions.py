@@ -1,31 +1,56 @@
 """The checks of modes and owners that a kernel makes for a member's own mount, made for a client's calls.
 
-All calls of a client are those of its export's user, who has no supplementary group. Below a writable path
-the owner of an inode passes every check of its mode, since it may change the mode anyway.
+A call is that of its export's user, who has no supplementary group, unless the export trusts the user that
+the call names. Below a writable path the owner of an inode passes every check of its mode, since it may
+change the mode anyway.
 """
 
 import os
 import stat
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.host.local_user import LocalUser
+from aspenfs.features.client_mounts.core.export import TRUST_NONE, TRUST_ROOT, Export
+from aspenfs.features.client_mounts.core.protocol import WireCall
+from aspenfs.host.local_user import GROUP, USER, LocalUser
 from aspenfs.vfs import acl
 from aspenfs.vfs.permissions import SET_IDS, check_setattr
 from aspenfs.vfs.permissions import access_of as access_of
 from aspenfs.vfs.tree import Attr, SetAttr, Tree
 
 READ, WRITE, SEARCH = os.R_OK, os.W_OK, os.X_OK
+# A client makes these calls for all its users, or for a descriptor whose opener was checked.
+_IMPERSONAL: Final = frozenset({"lookup", "lookup_all", "listing", "reopen", "watch"})
 
 
 class ExportUser(NamedTuple):
-    """The `Caller` of all calls of a client. The pid 0 keeps the trees from reading this member's /proc."""
+    """The `Caller` of a client's call. The pid 0 keeps the trees from reading this member's /proc.
+
+    With `is_anybody` it has the access of each user but root. `maker` is the record of `makers.py`.
+    """
 
     uid: int
     gid: int
     pid: int = 0
     umask: int = 0
+    groups: tuple[int, ...] = ()
+    may_chown: bool = False
+    is_anybody: bool = False
+    maker: bytes = b""
+
+    @classmethod
+    def of_call(cls, export: Export, call: WireCall) -> "ExportUser":
+        """Returns as whom a call acts outside secrets/, for a client that names its users."""
+        own = cls(export.uid, export.gid)
+        if export.trust == TRUST_NONE or not (call.user or call.name in _IMPERSONAL):
+            return own
+        uid, gid, groups = call.user or (0, 0, ())
+        if export.trust == TRUST_ROOT:
+            return cls(uid, gid, groups=groups, may_chown=not uid)
+        if uid == 0:
+            return own._replace(is_anybody=call.user is None)
+        return cls(uid, gid or export.gid, groups=tuple(filter(None, groups)))
 
     def owns(self, attr: Attr) -> bool:
         return self.uid in (0, attr.uid)
@@ -38,7 +63,15 @@ class ExportUser(NamedTuple):
                 entries = acl.parse(await tree.getxattr(attr.ino, acl.ACCESS))
         elif not binds_owner:
             return
-        if not LocalUser.of(self.uid, self.gid).may(wanted, attr.mode, attr.uid, attr.gid, entries):
+        users = [LocalUser.of(self.uid, self.gid, *self.groups)]
+        if self.is_anybody:
+            if attr.uid and not binds_owner:
+                return
+            named = [id_ for tag, bits, id_ in entries if tag == USER and id_ and bits & wanted == wanted]
+            groups = filter(None, (attr.gid, *(id_ for tag, _, id_ in entries if tag == GROUP)))
+            users += [LocalUser.of(-1, -1, *groups), LocalUser.of(-1, -1)]
+            users += [LocalUser.of(uid, -1) for uid in (attr.uid, *named[:1]) if uid]
+        if not any(user.may(wanted, attr.mode, attr.uid, attr.gid, entries) for user in users):
             raise errors.AccessDenied("the user of this export lacks the permission")
 
     def check_removal(self, directory: Attr, child: Attr) -> None:
@@ -47,18 +80,19 @@ class ExportUser(NamedTuple):
             raise errors.NotPermitted("the directory is sticky")
 
     async def check_setattr(self, tree: Tree, attr: Attr, wanted: SetAttr, now_ns: int) -> SetAttr:
-        """Returns the change that this user may make, except for its size. A client never changes an owner,
-        and never makes a program set-user-ID or set-group-ID. A change of its mode, group or size clears
-        those bits: a mode that kept them could be applied after a write has cleared them.
+        """Returns the change that this user may make, except for its size. Only a trusted root changes an
+        owner, and nobody makes a program set-user-ID or set-group-ID. A change of its mode, owner or size
+        clears those bits: a mode that kept them could be applied after a write has cleared them.
         """
-        if wanted.uid not in (None, attr.uid) or wanted.gid not in (None, attr.gid, self.gid):
+        is_given = wanted.uid not in (None, attr.uid)
+        if not self.may_chown and (is_given or wanted.gid not in (None, attr.gid, self.gid, *self.groups)):
             raise errors.NotPermitted("a client cannot change owners")
         if wanted.mode is not None:
             if stat.S_ISLNK(attr.mode):
                 raise errors.NotSupported("a symbolic link has no mode")
             if wanted.mode & ~attr.mode and not stat.S_ISDIR(attr.mode):
                 check_mode(wanted.mode)
-        if not stat.S_ISDIR(attr.mode) and (wanted.mode, wanted.gid, wanted.size) != (None, None, None):
+        if not stat.S_ISDIR(attr.mode) and (is_given or {wanted.mode, wanted.gid, wanted.size} != {None}):
             mode = stat.S_IMODE(attr.mode) if wanted.mode is None else wanted.mode
             if mode & SET_IDS:
                 wanted = wanted._replace(mode=mode & ~SET_IDS)

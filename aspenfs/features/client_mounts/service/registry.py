@@ -130,8 +130,12 @@ class Registry:
             place = await mounts.find(name.decode(errors="replace"))
             if place is not None and _role_at(*place):
                 found += (f"secrets/{place[0].path}/{file}".encode() for file in PUBLIC_PKI_FILES)
-            elif not is_taken:
+                continue
+            if not is_taken:
                 found.append(b"/".join((ENVIRONMENT, name)))
+            fields = b"secrets/%b.d" % name
+            if place and place[1] and not any(is_within(path.path, fields) for path in export.paths):
+                found.append(fields)
         return export._replace(companions=tuple(dict.fromkeys(found)))
 
     async def require(self, name: str) -> StoredExport:

@@ -29,11 +29,8 @@ class ExportRights(ResourceRights):
             parts = [part for part in export.paths if top == "exports" or f"{path}/".startswith(f"{part}/")]
             for action in ("read", "write", "delete") if parts else ():
                 usable = ", ".join(str(part) for part in parts if action == "read" or part.is_writable)
-                rule = (
-                    f"has {usable}, as far as modes allow uid {export.uid}"
-                    if usable
-                    else "is read-only there"
-                )
+                users = (f"uid {export.uid}", "any uid but 0", "any uid")[export.trust]
+                rule = f"has {usable}, as far as modes allow {users}" if usable else "is read-only there"
                 listed = Listed(bool(usable), f"export {export.name} {rule}")
                 decision = decide_admission(credential.subject, export.name, listed)
                 verdicts.append(ActionVerdict(action, f"export {export.name}", decision))

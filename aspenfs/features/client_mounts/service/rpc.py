@@ -16,6 +16,9 @@ from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX, Clien
 from aspenfs.features.client_mounts.core.export import (
     FILES,
     SECRETS,
+    TRUST_NONE,
+    TRUST_USERS,
+    TRUSTS,
     Export,
     ExportPath,
     check_name,
@@ -76,14 +79,21 @@ class ExportControl:
             raise errors.InvalidArgument("older_snapshots: is true or false")
         revision = await self._resources.store.barrier()
         former = await (self._registry.require if replaces else self._registry.find)(name)
-        owners, before = await self._owners(paths), former.export if former else None
+        before = former.export if former else None
+        had = {path.path for path in before.paths} if before else ()  # each may be empty or missing by now
+        owners = await self._owners(tuple(path for path in paths if path.path not in had))
         if former is not None and not replaces:
             raise errors.AlreadyExists(
                 f"the export {name} exists: `aspen client add {name} CLIENT` prints a line for another "
                 "host, and --replace changes its paths"
             )
-        uid, gid = user or _default_user(owners, before)
-        export = Export(name, paths, uid, gid)
+        trust = _trust(call, before)
+        uid, gid = user or _default_user({} if trust else owners, before)
+        if trust == TRUST_USERS and 0 in (uid, gid):
+            raise errors.InvalidArgument(
+                f"a client's root would act as {uid}:{gid}: give --user nobody, or --trust root"
+            )
+        export = Export(name, paths, uid, gid, trust=trust)
         if not older:
             export = export.without_older_snapshots(revision, before if older is None else None)
         if former is not None:
@@ -247,6 +257,14 @@ def _default_user(owners: _Owners, former: Export | None) -> tuple[int, int]:
                 f"the export acts as root, and {path} belongs to uid {uid}: give --user {uid}, or --user root"
             )
     return former.uid, former.gid
+
+
+def _trust(call: Call, former: Export | None) -> int:
+    if (given := call.params.get("trust")) is None:
+        return former.trust if former else TRUST_NONE
+    if given not in TRUSTS:
+        raise errors.InvalidArgument(f"trust: is one of {', '.join(TRUSTS)}")
+    return TRUSTS.index(given)
 
 
 def _is_path(value: Any) -> bool:

@@ -33,6 +33,7 @@ from aspenfs.features.client_mounts.core.protocol import (
 )
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.channel import ClientChannel
+from aspenfs.features.client_mounts.service.directories import ExportedDirectories
 from aspenfs.features.client_mounts.service.registry import Grant, Registry
 from aspenfs.features.client_mounts.service.session import Member, Session
 from aspenfs.features.files import api as files
@@ -77,6 +78,7 @@ class ClientServer:
             ChangeFeed(resources.store, filesystem.fronts, trees, resources.writers),
         )
         self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
+        self._directories = ExportedDirectories(self.member.files, filesystem.inodes)
         self._sessions: dict[bytes, Session] = {}
         self._channels: dict[bytes, ClientChannel] = {}  # by the key of their session, like the next two
         self._ends_at: dict[bytes, float] = {}  # of the sessions without a connection
@@ -153,6 +155,7 @@ class ClientServer:
         if session.is_admitted and session.grant.identity.shown != grant.identity.shown:
             self._renews_at[key] = 0.0
         session.admit(grant, host)
+        session.names_users = "users" in attach.abilities
         assert self._tasks is not None
         channel = self._channels[key] = ClientChannel(stream, session, attach, host, self._tasks, self._ended)
         self._access.sessions.add(self._connected)
@@ -170,6 +173,7 @@ class ClientServer:
             protocol.ABILITIES,
         )
         channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
+        self._directories.add(grant.stored.export, channel.notify)
         self._tasks.start_soon(self._renew, key, grant)
         log.info("clients: client=%s export=%s address=%s connected", grant.client, attach.export, host)
         return channel
@@ -328,6 +332,7 @@ class ClientServer:
     def _ended(self, channel: ClientChannel) -> None:
         key = channel.session.key
         del self._channels[key]
+        self._directories.remove(channel.notify)
         if not self._channels:
             self._access.sessions.discard(self._connected)
         self._counts.update(_traffic(channel))

@@ -87,6 +87,7 @@ class Session:
 
     grant: Grant
     user: ExportUser
+    names_users = False  # whether its client has that ability
     scopes: tuple[Scope, ...]
     paths: Mapping[bytes, ExportPath]  # by id
     _secrets: SecretsScope

@@ -1,21 +1,23 @@
 """The inodes of one tree of a client: their tickets, their numbers at the member, and cached attributes.
 
 An inode of files/ has the same number as on the members. The others are numbered by a counter, and known by
-their tickets. The directories above the exported paths (*stems*) exist only here.
+their tickets. The directories above the exported paths (*stems*) exist only here. The inode of an exported
+directory (a *top*) has the ticket of its path, and so stands for whichever directory has that path.
 """
 
 from collections.abc import Mapping
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.export import FILES, TREES, Export, ExportPath
-from aspenfs.features.client_mounts.core.protocol import ino_of
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, TREES, Export, ExportPath
+from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, ino_of
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr
 
 ROOT: Final = 1  # of each tree, on the members too
 _FIRST_COUNTED: Final = 1 << 20  # stems have lower numbers
 _FILES_STEMS: Final = 1 << 47  # and in files/ higher ones than any inode
+_DISPLACED: Final = 1 << 40  # added to the number of a directory of files/ that has left its own to a top
 
 
 class Listing:
@@ -51,6 +53,10 @@ class RemoteInode:
         self.number = self.birth_ns = self.changed_by = 0
         self.has_pages = self.is_directory = False
 
+    @property
+    def is_top(self) -> bool:
+        return self.table.tops.get(self.ticket) is self
+
 
 class RemoteInodes:
     """The inode table of one tree. `stems` has each stem's entries: other stems, and exported paths."""
@@ -61,6 +67,7 @@ class RemoteInodes:
         self.by_number: dict[int, RemoteInode] = {}
         self._by_ticket: dict[bytes, RemoteInode] = {}
         self.stems: dict[int, dict[bytes, int | ExportPath]] = {}
+        self.tops: dict[bytes, RemoteInode] = {}  # by the id of their path
         self.stem_parents: dict[int, int] = {}
         # The inodes that the kernel may not have, and since when; the oldest first.
         self.unused: dict[int, float] = {}
@@ -70,6 +77,7 @@ class RemoteInodes:
     def show(self, export: Export) -> None:
         """Builds the stems of an export, in place of any earlier ones."""
         self.stems = {ino: {} for ino in (ROOT, *self._stem_numbers.values())}
+        self.tops = {path.id: self.tops[path.id] for path in export.paths if path.id in self.tops}
         for path in export.reachable:
             if path.tree != self.tree:
                 continue
@@ -85,6 +93,21 @@ class RemoteInodes:
                 self.stems.setdefault(ino, {})
             self.stems[parent][path.names[-1]] = path
 
+    def make_top(self, path: ExportPath, directory: RemoteInode) -> RemoteInode:
+        """Returns the inode for the directory that an exported path has led to. The tickets of secrets name
+        paths anyway, but only that of the path brings back a writable directory that is empty.
+        """
+        if path.id not in self.tops and (self.tree in (FILES, KV) or path.is_writable):
+            self.set_ticket(directory, path.id)
+            self.tops[path.id] = directory
+        return self.tops.get(path.id, directory)
+
+    def _stable_ino(self, number: int) -> int:
+        ino = ino_of(number)
+        while self.tree == FILES and ino in self.by_ino and self.by_ino[ino].is_top:
+            ino = (ino | _FILES_STEMS) + _DISPLACED
+        return ino
+
     def find(self, ino: int) -> RemoteInode:
         """Returns an inode for a call. Raises ReadOnly for a stem, since only changes ask for those."""
         if ino in self.stems:
@@ -96,8 +119,8 @@ class RemoteInodes:
     def given(self, number: int, ticket: bytes, now_s: float) -> RemoteInode:
         """Returns the inode for an entry of an answer, and makes it if it is new."""
         inode = self.by_number.get(number)
-        if inode is None:
-            ino = ino_of(number)
+        if inode is None or (inode.is_top and not ticket.startswith(inode.ticket)):
+            ino = self._stable_ino(number)
             is_stable = self.tree == FILES or ino == ROOT
             inode = self.by_ino.get(ino) if is_stable else self._by_ticket.get(ticket)
             if inode is None:
@@ -114,7 +137,9 @@ class RemoteInodes:
 
     def with_ticket(self, number: int, ticket: bytes) -> RemoteInode | None:
         """Returns the inode whose ticket the member has resolved to `number`."""
-        ino = ino_of(number)
+        if ticket in self.tops:
+            return self.tops[ticket]
+        ino = self._stable_ino(number)
         return self.by_ino.get(ino) if self.tree == FILES or ino == ROOT else self._by_ticket.get(ticket)
 
     def bind(self, inode: RemoteInode, number: int) -> None:
@@ -127,7 +152,7 @@ class RemoteInodes:
             self.by_number[number] = inode
 
     def set_ticket(self, inode: RemoteInode, ticket: bytes) -> None:
-        if inode.ino == ROOT:  # it keeps the ticket of its path
+        if inode.ino == ROOT or inode.is_top:  # it keeps the ticket of its path
             return
         if self._by_ticket.get(inode.ticket) is inode:
             del self._by_ticket[inode.ticket]
@@ -156,3 +181,9 @@ class RemoteInodes:
         for ino, (ticket, parent) in described.items():
             inode = self.by_ino.setdefault(ino, RemoteInode(self, ino, b"", parent))
             self.set_ticket(inode, ticket)
+        # Release 0.3.0 has recorded the directories' own tickets, which only begin with their path's.
+        for inode in sorted(self.by_ino.values(), key=lambda inode: len(inode.ticket)):
+            path_id = inode.ticket if self.tree == SECRETS else inode.ticket[:PATH_ID_BYTES]
+            for path in self.stems.get(inode.parent, {}).values():
+                if isinstance(path, ExportPath) and path.id == path_id:
+                    self.make_top(path, inode)

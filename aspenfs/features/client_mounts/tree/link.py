@@ -1,14 +1,18 @@
 """What the trees of a client need from its connection to a member. `service/link.py` implements it."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
 
 from aspenfs import errors
+from aspenfs.features.client_mounts.core.protocol import WireUser
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.state_machine.watch import Signal
 
 RemoteStep = tuple[RemoteInode | int, bytes, RemoteInode]  # as `protocol.WireStep`
+# The local user whose request is being served, where that matters to the member.
+CALLING_USER: Final[ContextVar[WireUser | None]] = ContextVar("calling_user", default=None)
 
 
 @dataclass(slots=True, eq=False)
@@ -32,6 +36,7 @@ class RemoteCall:
     entries: Sequence[tuple[RemoteInode, Any]] = ()  # each with the attributes that came with the answer
     error: errors.AspenError | None = None
     changed_steps: Sequence[int] = ()  # of `path`, if that is why it has failed
+    user: WireUser | None = field(default_factory=CALLING_USER.get)
 
 
 class Link(Protocol):

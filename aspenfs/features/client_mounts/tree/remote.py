@@ -40,6 +40,8 @@ class RemoteExport:
         self.listings: Lru[RemoteInode, Listing] = Lru(LISTED_NAMES_MAX)
         self.usage = Usage(4096, 0, 0, 0, 0)  # the last that a member has reported
         self._versions = 0
+        self.missing: set[str] = set()  # the exported or mounted paths that lead to no directory
+        self.moved: Callable[[], None] = lambda: None  # called when the mounted directory may have left
         self.noticed: Callable[..., None] = lambda *notice: (
             None
         )  # for inotify; the kind None: a new connection
@@ -47,6 +49,10 @@ class RemoteExport:
     def add(self, tree: Tree, table: RemoteInodes) -> None:
         self.tables[table.tree], self._tables_of[tree] = (tree, table), table
         table.show(self.export)
+
+    def owner_in(self, tree: int) -> tuple[int, int]:
+        """Returns the local uid and gid that stand for the export's user in a tree."""
+        return (self.export.uid, self.export.gid) if self.export.trust and tree != SECRETS else self.owner
 
     def new_version(self) -> int:
         self._versions += 1
@@ -76,7 +82,7 @@ class RemoteExport:
         (tree, above), (_, below) = locate(parent), locate(child)
         table = self._tables_of[tree]
         inode, directory = table.by_ino.get(below), table.by_ino.get(above)
-        if inode is None:
+        if inode is None or inode.is_top:
             return None
         if above in table.stems:
             path = table.stems[above].get(name)
@@ -111,7 +117,7 @@ class RemoteExport:
                 is_used = (
                     ino == ROOT or inode in self.files.by_inode or inodes.knows(inodes.inode_of(tree, ino))
                 )
-                if inode is not None and not is_used:
+                if inode is not None and not is_used and not inode.is_top:
                     numbers += [inode.number] if inode.number else []
                     self.listings.drop(inode)
                     table.drop(inode)
@@ -123,11 +129,11 @@ class RemoteExport:
 
     def accept(self, call: RemoteCall, entries: Sequence[Any]) -> None:
         """Caches the entries of an answer, and puts them into `call.entries`."""
-        now_s, export, (uid, gid) = self.link.now_s(), self.export, self.owner
-        found = []
+        now_s, found = self.link.now_s(), []
         for number, ticket, (mode, nlink, its_uid, its_gid, *rest), birth_ns in entries:
             inode = self.tables[number >> TREE_SHIFT][1].given(number, ticket, now_s)
-            shown = uid if its_uid == export.uid else its_uid, gid if its_gid == export.gid else its_gid
+            (uid, gid), export = self.owner_in(inode.table.tree), self.export
+            shown = _shown(its_uid, export.uid, uid), _shown(its_gid, export.gid, gid)
             attr = Attr(inode.ino, mode, nlink, *shown, *rest)
             if call.order >= inode.changed_by:
                 inode.attr, inode.attr_at_s = attr, now_s
@@ -143,10 +149,17 @@ class RemoteExport:
         if (found := self.tables.get(number >> TREE_SHIFT)) is None:
             return
         tree, table = found
+        if kind == Notice.MOVED:
+            self._path_moved(tree, table, value, number)
+            return
         inode = table.with_ticket(number, value) if kind == Notice.BOUND else table.by_number.get(number)
         if inode is None:
             return
-        if kind == Notice.INODE:
+        if kind == Notice.TICKET and inode.is_directory:
+            self.moved()
+        if inode.is_top and kind in (Notice.BOUND, Notice.TICKET):
+            self._bind_top(tree, inode, number if kind == Notice.BOUND else 0)
+        elif kind == Notice.INODE:
             self._invalidate(tree, inode, data=value)
         elif kind == Notice.NAME:
             self.name_changed(inode, value)
@@ -159,7 +172,29 @@ class RemoteExport:
             is_moved = kind == Notice.UNBOUND or (inode.number != number and len(value) > PATH_ID_BYTES)
             if inode.number and is_moved:  # it may have missed a notice
                 self._invalidate(tree, inode, data=True)
+            if (top := table.by_number.get(number)) is not None and top.is_top:
+                self._bind_top(tree, top, 0)
             table.bind(inode, number if kind == Notice.BOUND else 0)
+
+    def _path_moved(self, tree: Tree, table: RemoteInodes, path_id: bytes, number: int) -> None:
+        names = {str(path) for path in self.export.paths if path.id == path_id}
+        self.missing = self.missing - names if number else self.missing | names
+        if (top := table.tops.get(path_id)) is not None and top.number != number:
+            self._bind_top(tree, top, 0)
+        self.moved()
+
+    def _bind_top(self, tree: Tree, top: RemoteInode, number: int) -> None:
+        """Lets a top stand for another directory. The names in the former one are outdated."""
+        for inode in (top, top.table.by_number.get(number)) if top.number != number else ():
+            if inode is not None and inode.number:
+                self._invalidate(tree, inode, data=True)
+                self.filesystem.paths.all_changed(self.filesystem.inodes.inode_of(tree, inode.ino))
+        top.table.bind(top, number)
+
+    def warnings(self) -> list[tuple[str, str]]:
+        advice = "make it again on a member, or rename another one to it; the mount then shows that"
+        paths = sorted({path.strip("/") for path in self.missing})
+        return [(f"the directory {path} is missing", advice) for path in paths]
 
     def _invalidate(self, tree: Tree, inode: RemoteInode, *, data: bool) -> None:
         inode.attr = None
@@ -192,6 +227,8 @@ class RemoteExport:
             if is_changed:
                 table.show(export)
         self.listings.clear()
+        self.missing.clear()
+        self.moved()
         self.drop_caches()
         self.filesystem.paths.all_changed()
         self.files.resume(kept, queued)
@@ -199,6 +236,10 @@ class RemoteExport:
 
     def synced(self, numbers: Collection[int]) -> None:
         self.files.synced(numbers)
+
+
+def _shown(id_: int, of_export: int, local: int) -> int:
+    return ~id_ if id_ < 0 else local if id_ == of_export else id_
 
 
 def _refuse() -> None:

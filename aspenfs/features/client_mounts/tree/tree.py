@@ -21,7 +21,9 @@ from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.client_mounts.tree.remote import LISTED_NAMES_MAX, RemoteExport
 from aspenfs.features.client_mounts.tree.values import RemoteKey, RemoteSecret
 from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.lru import Lru
 from aspenfs.state_machine.watch import Signal
+from aspenfs.vfs import acl
 from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT
 from aspenfs.vfs.listings import place_of
 from aspenfs.vfs.lock_table import Lock
@@ -32,6 +34,7 @@ from aspenfs.vfs.values.files import O_DRAFT
 
 _LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
 _SECRET_ATTR_S: Final = 0.05  # as on a member: no notice tells of a secret's change
+_ACL_BYTES_MAX: Final = 4 << 20  # in the cache
 _TIME_MAX: Final = (1 << 63) - 1
 _NAMESPACES: Final = (XATTR_PREFIX, b"trusted.", b"security.", b"system.")  # of xattr(7)
 _VALUES: Final[Mapping[int, type[RemoteFile]]] = {KV: RemoteKey, SECRETS: RemoteSecret}
@@ -52,6 +55,7 @@ class RemoteTree(Tree):
         self._file_type = _VALUES.get(index, RemoteFile)
         self._stem = Attr(ROOT, stat.S_IFDIR | 0o555, 2, 0, 0, 0, 0, 0, now_ns, now_ns, now_ns)
         self._is_strict = remote.filesystem.coherence.mode == STRICT
+        self._acls: Lru[tuple[int, bytes, int], bytes] = Lru.of_bytes(_ACL_BYTES_MAX)
         remote.add(self, self._inodes)
 
     def _call(self, name: str, *arguments: Any, **settings: Any) -> Any:
@@ -93,8 +97,19 @@ class RemoteTree(Tree):
         if (below := stem.get(name)) is None:
             raise errors.NotFound(name)
         if isinstance(below, ExportPath):
-            return self._entry(await self._call("getattr", (0, below.id)), parent)
+            return await self._exported(parent, below)
         return self._stem._replace(ino=below)
+
+    async def _exported(self, parent: int, path: ExportPath) -> Attr:
+        def done(call: RemoteCall) -> None:
+            for inode, attr in call.entries:
+                if inode.is_directory:
+                    inode.parent = parent
+                    top = self._inodes.make_top(path, inode)
+                    call.entries = [(top, attr._replace(ino=top.ino))]
+
+        reference = self._inodes.tops.get(path.id, (0, path.id))
+        return self._entry(await self._call("getattr", reference, done=done), parent)
 
     async def getattr(self, ino: int) -> Attr:
         if ino in self._inodes.stems:
@@ -214,7 +229,9 @@ class RemoteTree(Tree):
             listing = self._remote.listings.get(self._inodes.find(ino)) if stem is None else None
             if stem is None and listing is None:
                 raise errors.Stale("this listing was not prepared")
-            behind = list(listing.names if listing else stem or ()), 0
+            unlisted = {ExportPath(path, False) for path in self._remote.export.field_paths}  # as on a member
+            listed = (name for name, below in (stem or {}).items() if below not in unlisted)
+            behind = list(listing.names if listing else listed), 0
         names, start = behind
         return names[start : start + limit], (names, start + limit) if start + limit < len(names) else None
 
@@ -248,7 +265,8 @@ class RemoteTree(Tree):
     # --- changing ---
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        inode, export, (uid, gid) = self._inodes.find(ino), self._remote.export, self._remote.owner
+        inode, export = self._inodes.find(ino), self._remote.export
+        uid, gid = self._remote.owner_in(self._inodes.tree)
         times = [time and max(-_TIME_MAX - 1, min(time, _TIME_MAX)) for time in wanted[4:]]
         owners = (
             export.uid if wanted.uid == uid else wanted.uid,
@@ -437,9 +455,23 @@ class RemoteTree(Tree):
     async def getxattr(self, ino: int, name: bytes) -> bytes:
         if not name.startswith(_NAMESPACES):
             raise errors.NotSupported(f"no extended attribute begins like {name!r}")
+        if name in (acl.ACCESS, acl.DEFAULT) and (value := await self._acl(ino, name)):
+            return value
         if not name.startswith(XATTR_PREFIX) or ino in self._inodes.stems:  # the kernel asks at each write
             raise errors.NoAttribute(name)
         return bytes((await self._call("getxattr", self._inodes.find(ino), name)).result)
+
+    async def _acl(self, ino: int, name: bytes) -> bytes:
+        """Returns an ACL whose ids are this host's, or nothing. The kernel asks again after each lookup."""
+        if not self._remote.export.trust or self.has_values or ino in self._inodes.stems:
+            return b""
+        key = ino, name, (await self.getattr(ino)).ctime_ns
+        if (value := self._acls.get(key)) is None:
+            value = b""
+            with suppress(errors.NoAttribute, errors.NotSupported):
+                value = bytes((await self._call("getxattr", self._inodes.find(ino), name)).result)
+            self._acls.keep(key, value, len(value))
+        return value
 
     async def listxattr(self, ino: int) -> Sequence[bytes]:
         if ino in self._inodes.stems:

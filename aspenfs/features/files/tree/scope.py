@@ -8,9 +8,10 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.vfs.scopes import ExportedPath
-from aspenfs.vfs.tree import Invalidation, Step
+from aspenfs.vfs.tree import Attr, Invalidation, Step
 
 _DEPTH_MAX: Final = 4096  # of directories below an exported one; each call walks them
+_MAKER: Final = b"trusted.aspen.maker"
 
 
 class FilesScope:
@@ -73,6 +74,15 @@ class FilesScope:
             with suppress(errors.AspenError):
                 found[path] = self.contains(path, ino)
         return found[path]
+
+    def maker_of(self, ino: int) -> bytes:
+        """Returns the record of the client's user who has made an inode, or nothing."""
+        row = self._store.get(layout.xattr_key(ino, _MAKER))
+        return b"" if row is None else row.value
+
+    async def set_maker(self, ino: int, record: bytes) -> Attr:
+        await self.tree.setxattr(ino, _MAKER, record)
+        return await self.tree.getattr(ino)
 
     def describe(self, ino: int) -> bytes:
         return ino.to_bytes(6, "big")

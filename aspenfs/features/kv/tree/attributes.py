@@ -9,6 +9,7 @@ time, it sends `stamp(now)` along with the value.
     ctime, atime      only if they differ from mtime; a ctime that equals it marks an edit in place
     origin            the mtime of the last replacement; valid only with a ctime, which a replacement removes
     opened            when a provisional file was opened, in ns; with the key it gives the inode number
+    maker             the user of a client mount who has made it, if that is not the owner
     type              "symlink": the value is the target
     x.NAME            the extended attribute user.NAME, with NAME decoded as Latin-1, which maps every byte;
                       the value has a leading "=", because an empty attribute of a record counts as absent
@@ -31,6 +32,7 @@ GID: Final = "gid"
 MTIME: Final = "mtime"
 ATIME: Final = "atime"
 CTIME: Final = "ctime"
+MAKER: Final = "maker"
 OPENED: Final = "opened"
 ORIGIN: Final = "origin"
 TYPE: Final = symlinks.TYPE

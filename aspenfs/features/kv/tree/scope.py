@@ -1,18 +1,20 @@
 """The `Scope` by which client mounts reach a part of kv/."""
 
 import hashlib
-import stat
 
 import msgpack
 
 from aspenfs import errors
 from aspenfs.features.kv.tree import provisional
+from aspenfs.features.kv.tree.attributes import MAKER, MTIME, directory_ownership
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
+from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import absent, put
 from aspenfs.vfs.fronts import Fronts
 from aspenfs.vfs.scopes import ExportedPath
-from aspenfs.vfs.tree import Invalidation, Step, Tree
+from aspenfs.vfs.tree import Attr, Invalidation, Step, Tree
 
 
 class KvScope:
@@ -28,14 +30,31 @@ class KvScope:
         self._prefixes: dict[bytes, bytes] = {}  # by exported path
 
     async def root(self, path: ExportedPath) -> int:
-        ino = self.tree.root
+        """A prefix without keys counts as an empty directory, unless a key has one of its names."""
+        space, directory = self._space, self._space.inodes.root
         for name in path.names:
-            self._fronts.hold(self, self.tree, ino)
-            attr = await self.tree.lookup(ino, name)
-            if not stat.S_ISDIR(attr.mode):
+            self._fronts.hold(self, self.tree, directory.ino)
+            key, prefix = space.try_child(directory, name) or (None, None)
+            is_absent = prefix is None or not space.is_directory(prefix)
+            if prefix is None or (is_absent and key and space.store.get(KEYS + key)):
                 raise errors.NotFound(f"{path} is not a directory")
-            ino = attr.ino
-        return ino
+            directory = space.directory_inode(prefix)
+            directory.absent = is_absent
+        return directory.ino
+
+    def empty_attr(self, ino: int) -> Attr:
+        """Returns the attributes of an exported prefix without keys."""
+        space = self._space
+        mode, uid, gid = directory_ownership({}, space.uid, space.gid)
+        time_ns = space.directory(ino).changed_ns or space.started_ns
+        return Attr(ino, mode, 1, uid, gid, 0, 0, 0, time_ns, time_ns, time_ns)
+
+    async def make_if_empty(self, path: ExportedPath, ino: int) -> None:
+        """Makes the directory `ino` if it is that of `path`, and has vanished with its last key."""
+        space, prefix = self._space, self._prefix(path)
+        if space.directory_inode(prefix).ino == ino and not space.is_directory(prefix):
+            marker = put(MARKERS + prefix, b"", 0, {MTIME: space.clock.time_ns()})
+            await space.store.txn([absent(MARKERS + prefix)], [marker])  # all fronts get its events
 
     def steps(self, path: ExportedPath) -> list[Step]:
         return []
@@ -66,6 +85,16 @@ class KvScope:
         parts = inode.orphan.value, *inode.orphan.attributes.values()
         return sum(len(part) for part in parts if not isinstance(part, int))
 
+    def maker_of(self, ino: int) -> bytes:
+        """Returns the record of the client's user who has made an inode, or nothing."""
+        space, inode = self._space, self._space.inodes.by_ino.get(ino)
+        if isinstance(inode, FileInode):
+            record = space.record(inode) or inode.orphan
+        else:
+            record = None if inode is None else space.marker(inode.prefix)
+        maker = record and record.attributes.get(MAKER)
+        return maker if isinstance(maker, bytes) else b""
+
     def describe(self, ino: int) -> bytes:
         inodes = self._space.inodes
         inode = inodes.by_ino.get(ino)
@@ -76,8 +105,8 @@ class KvScope:
             return b"f" + inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
         if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
             plan, attributes = inode.plan, inode.orphan.attributes.items()
-            numbers = {name: value for name, value in attributes if isinstance(value, int)}
-            return b"p" + bytes(msgpack.packb((plan[1:], numbers)))  # its place gives the key
+            kept = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
+            return b"p" + bytes(msgpack.packb((plan[1:], kept)))  # its place gives the key
         return b""
 
     def resolve(self, description: bytes) -> int:
@@ -97,7 +126,14 @@ class KvScope:
         raise errors.Stale("this key was deleted or renamed")
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
-        pass
+        """A directory that this member makes or renames may take the place of an empty exported prefix."""
+        if invalidation.parent is None or invalidation.child != 0:
+            return
+        space = self._space
+        _, made = space.try_child(space.directory(invalidation.parent), invalidation.name) or (None, None)
+        for prefix in list(self._prefixes.values()):
+            if made and prefix.startswith(made) and prefix in space.inodes.directories:
+                self._fronts.invalidate(tree, Invalidation(space.inodes.directories[prefix].ino, True))
 
     def invalidate_all(self) -> None:
         pass

@@ -149,6 +149,10 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | 0o600, len(own[-1].buffer), now_ns)
 
+    async def is_field(self, path: str) -> bool:
+        """Whether a path is a field of a secret, or the directory of its fields."""
+        return await self._field(path) is not None
+
     async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
         """Resolves the path a.d/NAME to the secret `a`, NAME ("" for a.d itself) and the contents of all its
         fields.

@@ -31,6 +31,7 @@ from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
 from aspenfs.features.secrets.tree.inotify import SecretChanges
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
+from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.pki import ClientPkiView
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
@@ -87,6 +88,7 @@ class SecretsTree(Tree):
         client: CallerCredentials | None = None,
     ) -> None:
         self._client = client
+        self._field_prefixes: tuple[str, ...] = ()
         self.core, self._makes, self._usage, self._table = core, makes, usage, table
         # All users share the root's inode.
         self._inodes = InodeTable(UserPath("", 0, 0), lambda place: place if place.path else None)
@@ -115,6 +117,13 @@ class SecretsTree(Tree):
             makes["", "pki"] = partial(ClientPkiView, owner)
         return SecretsTree(self.core, makes, self._usage, client=client)
 
+    def limit_to_fields(self, paths: Iterable[str]) -> None:
+        """Hides the secrets at and below these paths NAME.d, which may show only the fields of NAME."""
+        self._field_prefixes = tuple(f"{path}/" for path in paths)
+
+    def _has_only_fields(self, path: str) -> bool:
+        return f"{path}/".startswith(self._field_prefixes)
+
     def set_client(self, client: CallerCredentials) -> None:
         """Replaces the token or address of a client's tree, also for its open files."""
         self._client = client
@@ -142,6 +151,9 @@ class SecretsTree(Tree):
     async def _at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
         """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
         area, below = await self._area(place.path)
+        is_limited = self._has_only_fields(place.path)
+        if is_limited and not (isinstance(area, KvSecretsView) and await area.is_field(below)):
+            raise errors.NotFound(place.path)
         caller = self._client or CallerCredentials(uid=place.uid, gid=place.gid, pid=max(pid, 0))
         if area is self._system:
             return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
@@ -218,7 +230,7 @@ class SecretsTree(Tree):
         try:
             area, who, below = await self._at(place, pid)
         except errors.NotFound:
-            if self._is_above_mounts(place.path):
+            if self._is_above_mounts(place.path) and not self._has_only_fields(place.path):
                 return directory(listed=True)
             raise
         return await area.find(who, below)
@@ -263,7 +275,7 @@ class SecretsTree(Tree):
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
         """Looks up many names in one directory, resolving the view and the user's policies only once."""
         above = self._inodes.item(ino)
-        if not above.path or self._is_above_mounts(above.path):
+        if not above.path or self._is_above_mounts(above.path) or self._has_only_fields(above.path):
             return await super().lookup_all(ino, names)
         area, who, below = await self._at(above)
         places = [self._child(ino, name, None) for name in names]  # first: it refuses invalid names

@@ -1,0 +1,60 @@
+"""Tells clients when an exported path of files/ leads to another directory, or to none."""
+
+from collections.abc import Callable
+from typing import Any
+
+from aspenfs.features.client_mounts.core.export import FILES, Export, ExportPath
+from aspenfs.features.client_mounts.core.protocol import Notice
+from aspenfs.features.files.api import FilesScope
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.tree import Invalidation, Tree
+
+Notify = Callable[[tuple[Any, ...]], None]
+
+
+class ExportedDirectories:
+    """A `Front` that holds the directories above the paths of all connected clients."""
+
+    def __init__(self, files: FilesScope, inodes: MountInodes) -> None:
+        self._files, self._inodes = files, inodes
+        self._clients: dict[ExportPath, set[Notify]] = {}
+        self._inos: dict[ExportPath, int] = {}  # 0 for a missing directory
+        self._names: set[tuple[int, bytes]] = set()  # on the way to them
+
+    def add(self, export: Export, notify: Notify) -> None:
+        paths = [path for path in export.paths if path.tree == FILES]
+        for path in paths:
+            self._clients.setdefault(path, set())
+        self.invalidate_all()
+        for path in paths:
+            self._clients[path].add(notify)
+            if not self._inos[path]:
+                notify((Notice.MOVED, 0, path.id))
+
+    def remove(self, notify: Notify) -> None:
+        self._clients = {path: rest for path, some in self._clients.items() if (rest := some - {notify})}
+        self.invalidate_all()
+
+    def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
+        if (invalidation.parent, invalidation.name) in self._names:
+            self.invalidate_all()
+
+    def invalidate_all(self) -> None:
+        tree, inodes = self._files.tree, self._inodes
+        former, held = self._inos, {parent for parent, _ in self._names}
+        self._inos, self._names = {}, set()
+        for path, clients in self._clients.items():
+            way = [tree.root, *(ino for _, _, ino in self._files.steps(path))]
+            self._names.update(zip(way, path.names, strict=False))
+            self._inos[path] = ino = way[-1] if len(way) > len(path.names) else 0
+            for notify in clients if ino != former.get(path) else ():
+                notify((Notice.MOVED, ino, path.id))
+        for parent, _ in self._names:
+            inodes.fronts.hold(self, tree, parent)
+            held.discard(parent)
+        for parent in held:
+            inodes.fronts.release(self, tree, parent)
+            inodes.drop_if_unused(inodes.inode_of(tree, parent))
+
+    def inode_changed(self, tree: Tree, ino: int) -> None:
+        pass

@@ -1,0 +1,49 @@
+"""Records which user of a client has made a file, in an export whose files all belong to one user.
+
+Clients of the same name show that *maker* as the owner. It gives no right on a member.
+"""
+
+import re
+import stat
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import FILES, KV
+from aspenfs.features.client_mounts.core.protocol import WireUser
+from aspenfs.features.client_mounts.service.session import Session
+from aspenfs.vfs.tree import Attr, SetAttr
+
+_RECORD: Final = re.compile(rb"(\d{1,10}):(\d{1,10})?@(.*)")  # uid, gid and the client's name
+
+
+def record_for(session: Session, user: WireUser, tree: int, directory: Attr) -> bytes:
+    """Returns the record for a new inode in a directory."""
+    gid = _maker(session, tree, directory)[1] if directory.mode & stat.S_ISGID else user[1]
+    return f"{user[0]}:{'' if gid is None else gid}@{session.grant.client}".encode()
+
+
+def _maker(session: Session, tree: int, attr: Attr) -> tuple[int | None, int | None]:
+    """Returns the client's ids that stand for the owner and the group of an inode."""
+    export, member = session.grant.stored.export, session.member
+    if not session.names_users or export.trust or tree not in (FILES, KV) or attr.uid != export.uid:
+        return None, None
+    found = _RECORD.fullmatch((member.files if tree == FILES else member.kv).maker_of(attr.ino))
+    if found is None or found[3] != session.grant.client.encode():
+        return None, None
+    return int(found[1]), int(found[2]) if found[2] and attr.gid == export.gid else None
+
+
+def shown(session: Session, tree: int, attr: Attr) -> Attr:
+    """Returns attributes for an answer, in which an id of the client has its bits inverted."""
+    uid, gid = _maker(session, tree, attr)
+    return attr if uid is None else attr._replace(uid=~uid, gid=attr.gid if gid is None else ~gid)
+
+
+def without_maker(session: Session, tree: int, attr: Attr, wanted: SetAttr) -> SetAttr:
+    """Returns a change without the maker's ids. Raises NotPermitted if it has others in their place."""
+    uid, gid = _maker(session, tree, attr)
+    if uid is None:
+        return wanted
+    if wanted.uid not in (None, uid) or (gid is not None and wanted.gid not in (None, gid)):
+        raise errors.NotPermitted("a client cannot change owners")
+    return wanted._replace(uid=None, gid=wanted.gid if gid is None else None)
