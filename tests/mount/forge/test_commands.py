@@ -281,6 +281,7 @@ def test_fsck_names_a_malformed_object_until_gc_drops_it(mount: Mount) -> None:
     malformed = git(path, "hash-object", "-w", "-t", "commit", "--literally", "--stdin", stdin=text)
     assert "--force drops them too" in aspen("forge gc malformed --prune now")
     assert malformed in aspen("forge fsck malformed", REFUSED)
+    assert f"malformed: error in commit {malformed}" in aspen("forge fsck", REFUSED)
     assert json.loads(aspen("forge gc malformed --prune now --force --json"))["dropped"]
     assert aspen("forge fsck malformed").endswith("clean\n")
 

@@ -309,3 +309,20 @@ def test_the_hook_refuses_single_refs_with_their_reasons(guarded: Path, work: Pa
         pytest.raises(OSError, match="Errno 22"),
     ):
         file.write(b"nonsense")
+
+
+def test_a_mirror_clone_pushes_back_without_changing_the_refs_of_patches(guarded: Path, work: Path) -> None:
+    git(work, "push", str(guarded), "main:refs/for/a")
+    git(work, "clone", "--mirror", str(guarded), str(mirror := work / "mirror"))
+    git(mirror, "branch", "-m", "old", "new")
+    git(mirror, "push", "--mirror", "--atomic")
+    refused(mirror, "push", str(guarded), "main~:refs/patches/1/head")
+    assert git(guarded, "for-each-ref") == git(mirror, "for-each-ref")
+
+
+def test_a_shallow_fetch_sets_no_ref_and_a_complete_one_can_follow(bare: Path, work: Path) -> None:
+    for text in "ab":
+        commit(work, "g", text)
+    refused(bare, "fetch", "--depth=1", f"file://{work}", "main:cut")
+    assert git(bare, "branch", "--list", "cut") == ""
+    git(bare, "fetch", f"file://{work}", "main:cut")

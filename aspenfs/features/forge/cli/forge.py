@@ -342,14 +342,18 @@ def gc(settings: GlobalOptions, name: str, keep_s: int | None, force: bool, as_j
 
 
 @click.command("fsck")
-@click.argument("name")
+@click.argument("name", required=False)
 @click.pass_obj
-def fsck(settings: GlobalOptions, name: str) -> None:
-    """Verify every object of the repository NAME, as this host has it."""
-    found = ask_patiently(settings, "fsck", name=name)
-    for line in found["said"].splitlines():
-        click.echo(escape_bytes(line.encode()))
-    if not found["clean"]:
-        advice = "a malformed object was pushed like that; for damage on a disk, run `aspen check`"
-        raise Failure(f"git fsck has found errors in {name}", advice=advice)
+def fsck(settings: GlobalOptions, name: str | None) -> None:
+    """Verify the objects and histories of the repository NAME, or of all, as this host has them."""
+    broken = []
+    for one in [listed["name"] for listed in ask(settings, "list")] if name is None else [name]:
+        found = ask_patiently(settings, "fsck", name=one)
+        for line in found["said"].splitlines():
+            click.echo(f"{one}: " * (name is None) + escape_bytes(line.encode()))
+        if not found["clean"]:
+            broken.append(one)
+    if broken:
+        advice = "a malformed or missing object was pushed like that; for damage on a disk, run `aspen check`"
+        raise Failure(f"git fsck has found errors in {', '.join(broken)}", advice=advice)
     click.echo("clean")

@@ -30,7 +30,7 @@ from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
 from aspenfs.features.secrets.core.ssh import keys
-from tests.support.forge.gits import commit, run
+from tests.support.forge.gits import commit, git, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.teams import ADMIN, MAIN, in_team
 from tests.support.mount.releases import COMPAT, THIRD
@@ -265,7 +265,11 @@ async def test_git_lfs_transfers_objects_and_locks_files(team, tmp_path):
         commit(work, ".gitattributes", "*.bin filter=lfs -text\n")
         await host.git(work, "lfs", "push", "origin", "main")
         shutil.rmtree(work / ".git/lfs/objects")
-        await host.git(work, "lfs", "fetch", "origin", "main")
+        for text in ("never uploaded", "nor this"):
+            git(work, "update-ref", "refs/remotes/origin/main", commit(work, "a.bin", text))
+        assert "missing on remote" in await host.git(work, "lfs", "prune", "--verify-remote", fails=True)
+        shutil.rmtree(work / ".git/lfs/objects")
+        await host.git(work, "lfs", "fetch", "--all", "origin", "main", fails=True)
         assert [path.read_bytes() for path in work.glob(".git/lfs/objects/*/*/*")] == [content]
         await host.git(work, "lfs", "lock", "a.bin")
         theirs, _ = await locks.lock(team.repository, "b.bin", ADMIN, 1)
