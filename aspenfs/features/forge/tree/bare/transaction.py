@@ -39,6 +39,7 @@ class RefTransaction:
         self._who = who._replace(subject=by_process(who.subject, pid))
         # The committed changes that git will report as rejected if this transaction fails.
         self._unreported = area.push_deletions.get((who.uid, pid), [])
+        self._with_patches: set[bytes] = set()
 
     async def check(self, path: bytes, file: LocalFile) -> None:
         """Checks the changes of one lock or of packed-refs.new, and commits nothing."""
@@ -86,8 +87,8 @@ class RefTransaction:
                     if not (count := len(some) // 2):
                         raise
                     continue
-                with_patches = {one.ref for one in result.patches}  # a merge or revision is final
-                self._unreported += [one for one in some if one.name not in with_patches]
+                self._unreported += [one for one in some if one.old != one.new]
+                self._with_patches.update(one.ref for one in result.patches)
                 at, verified = at + count, {}
         if any(one.new for one in changes):
             self._unreported.clear()
@@ -103,6 +104,8 @@ class RefTransaction:
             while self._unreported:
                 (name, old, new), now_ns = self._unreported.pop(), self._area.forge.clock.time_ns()
                 try:
+                    if name in self._with_patches:
+                        raise errors.NotPermitted("a patch has changed with it")
                     await change_refs(self._area.repository, [RefChange(name, new, old)], self._who, now_ns)
                 except (errors.Stale, errors.NotPermitted, errors.AlreadyExists) as error:
                     log.warning("changed though git reports a failure ref=%s: %s", printable_ref(name), error)
