@@ -45,6 +45,7 @@ ISSUER_PROXY: Final = 5  # a JWT mount may name a proxy, and older releases coul
 FORMER_NAMES: Final = 5  # stored names follow their owner, where older releases would take them literally
 GROUPS_TTL: Final = 5  # memberships from a JWT expire, and older releases could not read that setting
 DRAFTS: Final = 5  # drafts, new targets and requested reviewers of patches, which older releases would ignore
+GIT_CONFIG: Final = 5  # the remotes of users in a repository, which older releases would not delete
 
 KNOWN: Final = 5  # the highest level that this release supports
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.features.forge.core.rows import KEYSPACE, chunks_of
@@ -31,6 +32,7 @@ def _make(resources: Resources) -> ForgeTree:
     from aspenfs.features.forge.service.connectivity import GitProver
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
+    from aspenfs.features.forge.service.path_rights import permit_caller
     from aspenfs.features.forge.tree.principals import PrincipalResolver
     from aspenfs.features.forge.tree.tree import ForgeTree
     from aspenfs.host.system import SystemEntropy
@@ -48,7 +50,8 @@ def _make(resources: Resources) -> ForgeTree:
     store.observe(forge.apply, (KEYSPACE,))
     subjects = resources.part(AccessCore).local.subject
     people = PrincipalResolver(resources.clock.monotonic_ns, host_name, IdentityIndex(store), subjects)
-    return ForgeTree(forge, host, people, resources.usage, resources.mount)
+    permit = partial(permit_caller, resources.part(AccessCore))
+    return ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
 
 
 def _service(resources: Resources, tree: ForgeTree) -> ForgeService:

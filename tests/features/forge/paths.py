@@ -32,13 +32,15 @@ class Uncached(TestMount):
 class Paths:
     """Makes the calls of `caller`, who is root at first."""
 
-    def __init__(self, team: Team, directory: Path) -> None:
+    def __init__(self, team: Team, directory: Path, *permit) -> None:
         self.caller, self.mount = user(0), Uncached()
         host, people = (
             GitHost(directory / "host"),
             PrincipalResolver(team.forge.clock.monotonic_ns, lambda: "n1"),
         )
-        self.tree = ForgeTree(team.forge, host, people, lambda: Usage(4096, 100, 50, 0, 0), self.mount)
+        self.tree = ForgeTree(
+            team.forge, host, people, lambda: Usage(4096, 100, 50, 0, 0), self.mount, *permit
+        )
 
     async def ino(self, path: str) -> int:
         ino = self.tree.root

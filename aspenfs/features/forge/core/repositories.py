@@ -25,7 +25,7 @@ from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repository import HistoryProver, Repository
 from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
 from aspenfs.features.forge.core.tracker.waiting import WaitingIndex
-from aspenfs.features.forge.core.txn_builder import retry_of
+from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
@@ -289,16 +289,23 @@ class Forge:
             if repository.same_settings() == same:
                 self._explain(new_name)
 
-    async def delete(self, name: str, who: Principal) -> None:
+    async def delete(self, name: str, who: Principal, *, if_unused: bool = False) -> None:
         """Deletes a repository. One transaction hides it from everybody; its rows are then removed
-        in steps.
+        in steps. With `if_unused` it raises DirectoryNotEmpty unless `is_unused` holds.
         """
         repository = self.find(name)
         retry = retry_of(name)
         while retry.attempt():
             same, former = _settings_for_admin(repository, who, "delete it")
             gone = put(rows.SETTINGS + repository.id, pack_settings(replace(former, deleted=True)))
-            if (await self.store.txn([same], [delete(rows.NAME + former.name.encode()), gone])).succeeded:
+            compares = [same]
+            if if_unused:
+                if not is_unused(repository):
+                    raise errors.DirectoryNotEmpty(f"{name} is in use")
+                compares += (
+                    unchanged(self.store, kind + repository.id) for kind in (rows.CHANGES, rows.COUNTS)
+                )
+            if (await self.store.txn(compares, [delete(rows.NAME + former.name.encode()), gone])).succeeded:
                 break
         await self.sweep(repository)
 
@@ -347,6 +354,12 @@ class Forge:
                     continue
             if settings.deleted and self.store.get(key) is not None:
                 await self.sweep(self.by_id(key[len(rows.SETTINGS) :]))
+
+
+def is_unused(repository: Repository) -> bool:
+    """Whether a repository has never had an issue, or a ref other than HEAD."""
+    changes, items = (repository.store.get(kind + repository.id) for kind in (rows.CHANGES, rows.COUNTS))
+    return len(repository.refs.known) == 1 and rows.counter(changes) <= 1 and items is None
 
 
 def _reload(repository: Repository) -> None:

@@ -20,6 +20,7 @@ LOOSE: Final = KEYSPACE + b"o"  # id, object id -> StorageRecord
 PART: Final = KEYSPACE + b"q"  # id, name of a pack or object, number -> time, digests
 COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
 MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
+GIT_CONFIG: Final = KEYSPACE + b"G"  # id, uid -> the user's own part of `config`
 # Git LFS: docs/dev/design/forge-lfs.md.
 LFS_OBJECT: Final = KEYSPACE + b"L"  # id, oid -> LfsObject
 LFS_PART: Final = KEYSPACE + b"Q"  # id, upload, number -> digests
@@ -37,8 +38,9 @@ MARK: Final = KEYSPACE + b"b"  # id, branch, mark, number of an open patch -> no
 THREAD: Final = KEYSPACE + b"T"  # id, number, number of a thread -> its line, and who has resolved it
 CHECKS: Final = KEYSPACE + b"k"  # id, commit -> results of checks
 IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: docs/dev/design/forge-import.md
+_TRACKER: Final = (LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
 # The rows of a repository, many of each kind, that name no chunks.
-PLAIN: Final = (REF, REFLOG, LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
+PLAIN: Final = (REF, REFLOG, GIT_CONFIG, *_TRACKER)
 ID_BYTES: Final = 8
 TIME_BYTES: Final = 8
 DIGEST_BYTES: Final = 32

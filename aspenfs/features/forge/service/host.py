@@ -31,6 +31,7 @@ from aspenfs.features.forge.service.pack_verification import (
 )
 from aspenfs.features.forge.service.page_git import PageGit
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
+from aspenfs.features.forge.service.saved_indexes import SavedIndexes
 from aspenfs.features.forge.service.spool import FileSpool
 from aspenfs.features.forge.service.ssh_socket import SshSocket
 from aspenfs.seams import Clock
@@ -55,6 +56,7 @@ class GitHost:
         self.tracker_answers = ConcurrencyLimit(16, "commands that read issues and patches")  # in memory
         self.anonymous_page_git = PageGit(self.git, 2, "readers without a token")
         self.last_commits = LastCommits()
+        self.indexes = SavedIndexes(directory.with_name(f"{directory.name}-indexes"))
         self.ssh = SshSocket(directory.parent)
         self.packing = trio.Lock()  # gc and fsck: each needs room for a copy of a repository
         self.mirroring: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()  # by repository
@@ -70,9 +72,9 @@ class GitHost:
         """
         return not pid or os.path.exists(f"/proc/{pid}")
 
-    def is_receive_pack(self, pid: int) -> bool:
+    def runs(self, pid: int, program: bytes) -> bool:
         try:
-            return Path(f"/proc/{pid}/comm").read_bytes() == b"git-receive-pac\n"  # the kernel keeps 15 bytes
+            return Path(f"/proc/{pid}/comm").read_bytes() == program[:15] + b"\n"  # the kernel keeps 15 bytes
         except OSError:
             return False
 

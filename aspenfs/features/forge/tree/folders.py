@@ -1,16 +1,31 @@
-"""Directories above repositories: forge/ itself, and forge/team/ for team/demo."""
+"""Directories above repositories: forge/ itself, and forge/team/ for team/demo.
+
+In them mkdir(2) of NAME.git creates a repository, and rename(2) renames one. The store has no row for a
+folder, so an empty one exists only on the host that made it.
+"""
 
 import os
+import stat
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.names import SUFFIX
+from aspenfs.access.core.audit.acts import administering, by_process
+from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.forge.core.names import SUFFIX, check_repository
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.files import GitDirectory
 from aspenfs.features.forge.tree.browse.root import BrowseRoot
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
-from aspenfs.features.forge.tree.nodes import LASTING, ForgeNode, directory_attr
+from aspenfs.features.forge.tree.nodes import LASTING, ForgeNode, directory_attr, logging_refusal
+from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller
+
+EMPTY_FOLDERS_MAX: Final = 100  # of one user on a host
+# Raises unless the caller may create or delete the repository of a name, or make the folder NAME/.
+Permit = Callable[[Caller, SecretsOperation, str], Awaitable[None]]
 
 
 class RepositoryFolder(ForgeNode):
@@ -26,7 +41,7 @@ class RepositoryFolder(ForgeNode):
         path: str = "",
     ) -> None:
         self._forge, self._area, self._fresh, self.path = forge, area, fresh, path
-        self.key = "folder", path
+        self.key, self._below = ("folder", path), f"{path}/" if path else ""
         self._made_ns = forge.clock.time_ns()
         if not path:
             self.kept = LASTING
@@ -35,7 +50,7 @@ class RepositoryFolder(ForgeNode):
         return directory_attr(ino, 0o555, 0, 0, self._made_ns)
 
     def refusal(self) -> errors.AspenError:
-        return errors.NotPermitted("`aspen forge` makes, renames and deletes repositories")
+        return errors.NotPermitted("a folder holds only folders, and bare repositories that end in .git")
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         """Looks up a repository or folder, with the same result for all users.
@@ -51,18 +66,132 @@ class RepositoryFolder(ForgeNode):
     def _find(self, name: str) -> ForgeNode:
         if not name.isascii():
             raise errors.NotFound(name)
-        path = f"{self.path}/{name}" if self.path else name
+        path = self._below + name
         if name.endswith(SUFFIX):
             return GitDirectory(self._area(path), path.removesuffix(SUFFIX))
-        if self._forge.names(path):
-            return RepositoryFolder(self._forge, self._area, self._fresh, path)
-        return BrowseRoot(self._area(path))
+        return self._folder(path) or BrowseRoot(self._area(path))
+
+    def _folder(self, path: str) -> "RepositoryFolder | None":
+        return (
+            RepositoryFolder(self._forge, self._area, self._fresh, path) if self._forge.names(path) else None
+        )
 
     async def names(self) -> Sequence[bytes]:
         await self._fresh()
-        start = len(self.path) + 1 if self.path else 0
         found: set[str] = set()
         for name in self._forge.names(self.path):
-            first, _, rest = name[start:].partition("/")
+            first, _, rest = name.removeprefix(self._below).partition("/")
             found.update((first,) if rest else (first, first + SUFFIX))
         return [name.encode() for name in sorted(found)]
+
+
+class WritableFolder(RepositoryFolder):
+    """A folder of the live forge. `empty` is a table of the ledger: the maker's uid for each empty folder."""
+
+    def __init__(
+        self,
+        forge: Forge,
+        area: Callable[[str], MountedRepository],
+        fresh: Callable[[], Awaitable[None]],
+        people: PrincipalResolver,
+        permit: Permit,
+        empty: dict[str, int],
+        path: str,
+    ) -> None:
+        super().__init__(forge, area, fresh, path)
+        self._people, self._permit, self._empty = people, permit, empty
+
+    def attr(self, ino: int) -> Attr:
+        return directory_attr(ino, 0o777, 0, 0, self._made_ns)  # the policies decide
+
+    def _folder(self, path: str) -> RepositoryFolder | None:
+        if not self._forge.names(path) and (not self._empty_at(path) or self._forge.obstacle(path)):
+            return None
+        return WritableFolder(
+            self._forge, self._area, self._fresh, self._people, self._permit, self._empty, path
+        )
+
+    def _empty_at(self, path: str) -> list[str]:
+        return [one for one in self._empty if f"{one}/".startswith(f"{path}/")]
+
+    async def names(self) -> Sequence[bytes]:
+        inner = [one.removeprefix(self._below) for one in self._empty if one.startswith(self._below)]
+        return sorted({*await super().names(), *(one.partition("/")[0].encode() for one in inner)})
+
+    def _audited(self, caller: Caller, method: str, **params: Any) -> AbstractContextManager[None]:
+        subject = self._people.who(caller.uid, caller.gid).subject
+        return administering(by_process(subject, caller.pid), method, params)
+
+    def path_of(self, name: bytes) -> str:
+        return check_repository(self._below + check_repository(os.fsdecode(name)))
+
+    async def _settle(self, name: str) -> None:
+        """Waits for the commit of a new name, whose folders are no longer empty."""
+        for folder in [one for one in self._empty if f"{name}/".startswith(f"{one}/")] + self._empty_at(name):
+            self._empty.pop(folder, None)
+        await self._forge.store.committed(self._forge.store.revision)
+
+    async def make(self, name: bytes, mode: int, caller: Caller) -> ForgeNode:
+        """Makes a folder or a repository. The repository is private unless `mode` lets others read."""
+        path, who = self.path_of(name), self._people.who(caller.uid, caller.gid)
+        if name.endswith(SUFFIX.encode()):
+            settings = {} if mode & stat.S_IROTH else {"readers": [who.name]}
+            with self._audited(caller, "forge.create", name=path, **settings):
+                await self._permit(caller, SecretsOperation.CREATE, path)
+                repository = await self._forge.create(path, who, **settings)
+                await self._settle(path)
+            self._area(repository.settings.name).creation.begin(caller)
+        else:
+            await self._permit(caller, SecretsOperation.CREATE, f"{path}/")
+            if list(self._empty.values()).count(caller.uid) >= EMPTY_FOLDERS_MAX:
+                raise errors.NoSpace(f"you have {EMPTY_FOLDERS_MAX} empty folders: remove some")
+            self._empty[path] = caller.uid
+        return self._find(os.fsdecode(name))
+
+    async def rmdir(self, name: bytes, caller: Caller) -> None:
+        found, path = self._find(os.fsdecode(name)), self.path_of(name)
+        if isinstance(found, RepositoryFolder):
+            if await found.names():
+                raise errors.DirectoryNotEmpty(path)
+            await self._permit(caller, SecretsOperation.CREATE, f"{path}/")
+            self._empty.pop(path, None)
+        elif isinstance(found, GitDirectory) and found.area.creation.may_undo(caller):
+            with self._audited(caller, "forge.delete", name=path):
+                await self._forge.delete(path, self._people.who(caller.uid, caller.gid), if_unused=True)
+        else:
+            raise errors.NotPermitted(f"only `aspen forge delete {path}` deletes the repository")
+
+    async def rename(
+        self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        """Renames a repository, or those of a folder one after the other, once all of them are checked."""
+        suffix, forge, who = SUFFIX.encode(), self._forge, self._people.who(caller.uid, caller.gid)
+        if not isinstance(target, WritableFolder) or name.endswith(suffix) != new_name.endswith(suffix):
+            raise self.refusal()
+        if flags & ~RENAME_NOREPLACE:
+            raise errors.InvalidArgument("flags of renameat2(2)")
+        await self._fresh()
+        path, new_path = self.path_of(name), target.path_of(new_name)
+        if obstacle := forge.obstacle(new_path):
+            raise errors.AlreadyExists(obstacle)
+
+        def moved(names: Sequence[str]) -> dict[str, str]:
+            return {one: check_repository(new_path + one.removeprefix(path)) for one in names}
+
+        is_folder = isinstance(self._find(os.fsdecode(name)), RepositoryFolder)
+        repositories, folders = moved(forge.names(path) if is_folder else [path]), moved(self._empty_at(path))
+        with (
+            logging_refusal(caller.uid, name),
+            self._audited(caller, "forge.rename", name=path, new_name=new_path),
+        ):
+            for folder in (*folders, *folders.values()):
+                await self._permit(caller, SecretsOperation.CREATE, f"{folder}/")
+            for old, new in repositories.items():
+                await self._permit(caller, SecretsOperation.DELETE, old)
+                await self._permit(caller, SecretsOperation.CREATE, new)
+                forge.find(old).settings.check_admin(who, "rename it")
+            for old, new in folders.items():
+                self._empty[new] = self._empty.pop(old, caller.uid)
+            for old, new in repositories.items():
+                await forge.rename(old, new, who)
+                await self._settle(new)

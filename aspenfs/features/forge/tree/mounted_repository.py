@@ -1,6 +1,7 @@
 """The state that a mount keeps for one repository: its host-local files, and its recent users."""
 
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -9,7 +10,9 @@ from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.tree.bare.creation import Creation
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
+from aspenfs.features.forge.tree.bare.work_files import WorkFiles
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.lru import Lru
 from aspenfs.vfs.tree import Caller
@@ -66,9 +69,12 @@ class MountedRepository:
         fresh: Callable[[], Awaitable[None]],
         owner: ApparentOwner,
         local: LocalFileTable,
+        makers: dict[bytes, tuple[int, int]] | None = None,
     ) -> None:
         self.forge, self.id, self.host, self.people = forge, identity, host, people
         self.fresh, self.owner, self.local = fresh, owner, local
+        self.creation = Creation(forge, identity, host, {} if makers is None else makers)
+        self.work = WorkFiles(identity, host, forge.clock)
         # The changes that the update hook has accepted, by uid, push and ref.
         self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
         # What each push that runs the update hook has deleted so far, by uid and pid.
@@ -115,7 +121,11 @@ class MountedRepository:
 
         `git push --mirror` would delete refs that it sees, and git rejects those that `hideRefs` hides.
         """
-        return caller is not None and self.ref_below(PATCHES[:-1]) and self.host.is_receive_pack(caller.pid)
+        return (
+            caller is not None
+            and self.ref_below(PATCHES[:-1])
+            and self.host.runs(caller.pid, b"git-receive-pack")
+        )
 
     def has_loose(self, first: bytes) -> bool:
         """Returns whether the id of a loose object begins with this byte.
@@ -129,6 +139,9 @@ class MountedRepository:
 
     def drop_abandoned(self) -> None:
         """Removes the host-local files of processes that have exited."""
-        self.local.drop_abandoned(self.host.is_alive, self.forge.clock.time_ns())
+        for table in (self.local, self.work.table):
+            table.drop_abandoned(self.host.is_alive, self.forge.clock.time_ns())
+        with suppress(errors.AspenError):  # the repository is deleted, or the state cannot be read
+            self.creation.end_if_over()
         for push in [push for push in self.push_deletions if not self.host.is_alive(push[1])]:
             del self.push_deletions[push]

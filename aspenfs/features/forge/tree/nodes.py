@@ -5,15 +5,21 @@ may therefore cache pages, and still shows nothing stale, because it looks each 
 reason, a directory whose entries other hosts can change gets a new number for each version of its entries.
 """
 
+import errno
 import hashlib
+import logging
+import os
 import stat
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+
+log = logging.getLogger(__name__)
 
 ALWAYS_S: Final = 600.0  # for what cannot change as long as its directory is that one
 
@@ -130,6 +136,17 @@ class OpenRangeFile(OpenFile):
     async def read(self, offset: int, size: int) -> bytes:
         length = min(size, self._size - offset)
         return await self._read(self._start + offset, length) if length > 0 else b""
+
+
+@contextmanager
+def logging_refusal(uid: int, path: bytes) -> Iterator[None]:
+    """Logs the reason for an error in the block, because git prints only that the call failed."""
+    try:
+        yield
+    except errors.AspenError as error:
+        if error.errno != errno.EIO:  # those are logged for all trees
+            log.info("refused uid=%d path=%r: %s", uid, os.fsdecode(path), error)
+        raise
 
 
 def describe_reader(caller: Caller, content: bytes) -> tuple[int, int, bytes]:

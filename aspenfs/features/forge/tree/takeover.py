@@ -19,6 +19,7 @@ from aspenfs.features.forge.tree.bare.files import (
     FixedContentFile,
     GitDirectory,
     LfsObjectFile,
+    OwnConfigFile,
     QuarantineDirectory,
     StoredObjectFile,
     UpdateHookFile,
@@ -56,6 +57,8 @@ def _describe_bare(node: BareNode) -> tuple[Any, ...]:
     match node:
         case StoredObjectFile():
             return "stored", node.path, node.name, node.checksum, node.kept
+        case OwnConfigFile():
+            return ("config", node.uid, node.content) if node.is_stored else ()
         case FixedContentFile() if len(node.content) <= CONTENT_BYTES_MAX:
             return "fixed", node.content, node.kept
         case FixedContentFile():
@@ -116,6 +119,8 @@ def _from_description(area: MountedRepository, kind: str, details: list[Any]) ->
             return BareDirectory(area, *details)
         case "fixed":
             return FixedContentFile(area, None, details[0], ForgeCacheTimeouts(*details[1]))
+        case "config":
+            return OwnConfigFile(area, *details)
         case "hook":
             return UpdateHookFile(area)
         case "stored":

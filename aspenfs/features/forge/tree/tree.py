@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -13,9 +14,9 @@ from aspenfs.features.forge.tree.bare.files import BareDirectory, directory_key,
 from aspenfs.features.forge.tree.bare.layout import LASTING_DIRECTORIES
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
 from aspenfs.features.forge.tree.browse.workspace import workspace_of
-from aspenfs.features.forge.tree.folders import RepositoryFolder
+from aspenfs.features.forge.tree.folders import Permit, WritableFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
-from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
+from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode, logging_refusal
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedFile, describe
 from aspenfs.state_machine.types import Event
@@ -23,6 +24,10 @@ from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
+
+
+async def _refuse(*_: object) -> None:
+    raise errors.NotPermitted("`aspen forge` makes and renames repositories")
 
 
 class ForgeTree(Tree):
@@ -45,12 +50,15 @@ class ForgeTree(Tree):
         people: PrincipalResolver,
         usage: Callable[[], Usage],
         mount: Mount,
+        permit: Permit = _refuse,
     ) -> None:
         self.forge, self.host, self.people, self._usage, self._mount = forge, host, people, usage, mount
         self._listings: dict[int, Sequence[bytes]] = {}  # of directories that are read
         self._opened: dict[int, Sequence[bytes]] = {}  # the names at the last OPENDIR
         self._areas: dict[bytes, MountedRepository] = {}
         self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
+        self._makers, self._empty_folders = mount.table("forge makers"), mount.table("forge folders")
+        self._permit = permit
         workspace_of(forge).record_drafts(mount.table("forge drafts"))
         self._inodes = InodeTable[ForgeNode](self._folder(""), attrgetter("key"))
         self._has_inherited = False
@@ -69,7 +77,7 @@ class ForgeTree(Tree):
             owner = ApparentOwner(self.forge.clock.monotonic_ns, partial(self._owner_changed, identity), user)
             local = LocalFileTable(identity, self._local_records)
             area = MountedRepository(
-                self.forge, identity, self.host, self.people, self._mount.barrier, owner, local
+                self.forge, identity, self.host, self.people, self._mount.barrier, owner, local, self._makers
             )
             self._areas[identity] = area
         return area
@@ -105,8 +113,10 @@ class ForgeTree(Tree):
             return self._inodes.item(ino)
         return node
 
-    def _folder(self, path: str) -> RepositoryFolder:
-        return RepositoryFolder(self.forge, self.area, self._mount.barrier, path)
+    def _folder(self, path: str) -> WritableFolder:
+        return WritableFolder(
+            self.forge, self.area, self._mount.barrier, self.people, self._permit, self._empty_folders, path
+        )
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
         above = await self._node(parent, caller)
@@ -204,7 +214,11 @@ class ForgeTree(Tree):
     # --- names ---
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        return self._attr(await (await self._node(parent, caller)).mkdir(name, caller))
+        above = await self._node(parent, caller)
+        if isinstance(above, WritableFolder):
+            with logging_refusal(caller.uid, name):
+                return self._attr(await above.make(name, mode, caller))
+        return self._attr(await above.mkdir(name, caller))
 
     async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
         await (await self._node(parent, caller)).unlink(name, _known(caller))
@@ -263,14 +277,18 @@ class ForgeTree(Tree):
                 )
             elif event.key.startswith(rows.SETTINGS):
                 self._owners.pop(event.key.removeprefix(rows.SETTINGS), None)
+                self._makers.pop(event.key.removeprefix(rows.SETTINGS), None)
                 area = self._areas.pop(event.key.removeprefix(rows.SETTINGS), None)
                 if area is not None:
                     area.local.drop_all()
+                    area.work.table.drop_all()
 
     def drop_abandoned(self) -> None:
         """Frees the host-local files of processes that have exited. Call it periodically."""
         for area in self._areas.values():
             area.drop_abandoned()
+        with suppress(errors.AspenError, OSError):  # the next call tries again
+            self.host.indexes.drop_deleted(lambda identity: self.forge.store.get(rows.SETTINGS + identity))
 
     def forgotten(self, ino: int) -> None:
         self._inodes.forget(ino)

@@ -5,7 +5,8 @@
                                 which lists only symbolic refs
     objects/                    packs and loose objects
     lfs/objects/                objects of Git LFS; every directory exists, but an empty one is not listed
-    config, description, …      generated from the settings
+    config, description, …      generated from the settings; users add their own to `config` (`config.py`)
+    index, FETCH_HEAD, …        of one user on this host (`work_files.py`)
     locks, temporary files      local to this host (`local_files.py`)
 
 All users share the inodes, so each open and each change checks the policy, regardless of the modes.
@@ -23,8 +24,10 @@ from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.objects.storage import StoredBytes
 from aspenfs.features.forge.core.refs.packed import without_patches
 from aspenfs.features.forge.core.refs.tags import packed_refs
+from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
+    DERIVED_DIRECTORIES,
     FAN_OUT,
     LASTING_DIRECTORIES,
     LFS_DIRECTORY,
@@ -39,6 +42,7 @@ from aspenfs.features.forge.tree.bare.layout import (
 from aspenfs.features.forge.tree.bare.local_files import LocalDirectory, LocalFile, OpenLocalFile
 from aspenfs.features.forge.tree.bare.receive import GitWriteHandler
 from aspenfs.features.forge.tree.bare.update_hook import OpenUpdateHookFile
+from aspenfs.features.forge.tree.bare.work_files import WORK_FILE
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import (
     LASTING,
@@ -93,6 +97,19 @@ class FixedContentFile(BareNode):
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         _check_reads(flags)
         return OpenFixedFile(self.content)
+
+
+class OwnConfigFile(FixedContentFile):
+    """`config` with the settings of one user. Unless it `is_stored`, it may hold credentials."""
+
+    def __init__(self, area: MountedRepository, uid: int, content: bytes, *, is_stored: bool = True) -> None:
+        super().__init__(area, (b"config", uid, content, is_stored), content)
+        self.uid, self.is_stored = uid, is_stored
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        await super().enter(caller)
+        if caller is not None and caller.uid != self.uid:
+            raise errors.Stale("this is another user's config")  # the kernel looks the name up again
 
 
 class StoredObjectFile(BareNode):
@@ -172,6 +189,8 @@ class LocalFileNode(BareNode):
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         self.local.check_kept()
+        if self.local.is_private and caller.uid != self.local.uid:
+            raise errors.AccessDenied("the file is another user's")
         if flags & os.O_TRUNC:
             self.local.truncate(0)
         return OpenLocalFile(self.local)
@@ -181,6 +200,8 @@ class LocalFileNode(BareNode):
             self.local.truncate(wanted.size)
         if wanted.mode is not None:
             self.local.mode = wanted.mode & 0o755
+        if wanted.mtime_ns is not None and self.local.at_utime is not None:
+            await self.local.at_utime(self.local)
 
 
 class BareDirectory(BareNode):
@@ -223,6 +244,8 @@ class BareDirectory(BareNode):
             return await self._packed(caller) if path == b"packed-refs" else self._ref(path, caller)
         if path in LASTING_DIRECTORIES or LFS_DIRECTORY.fullmatch(path):
             return BareDirectory(area, path)
+        if path in DERIVED_DIRECTORIES and path in area.local.made:
+            return BareDirectory(area, path)
         if matched := LFS_FILE.fullmatch(path):
             return await self._lfs_object(path, matched[3].decode(), caller)
         if path == VERDICT:
@@ -230,12 +253,19 @@ class BareDirectory(BareNode):
         if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
             raise NeverThere(path)
         if path == b"config":
-            text = CONFIG + UNHIDE_PATCHES * area.hides_patches(caller)
-            return FixedContentFile(area, (path, text), text)
+            return self._config(caller)
         if path == b"description":
             text = area.repository.settings.description.encode() + b"\n"
             return FixedContentFile(area, (path, text), text)
         return self._object(path, caller)
+
+    def _config(self, caller: Caller | None) -> ForgeNode:
+        area = self.area
+        text = CONFIG + UNHIDE_PATCHES * area.hides_patches(caller)
+        if caller is not None and (stored := stored_settings(area.repository, caller.uid)):
+            own = area.creation.unstored_settings(caller) or stored
+            return OwnConfigFile(area, caller.uid, text + own, is_stored=own == stored)
+        return FixedContentFile(area, (b"config", text), text)
 
     async def _packed(self, caller: Caller | None) -> ForgeNode:
         """Returns the node for packed-refs.
@@ -414,10 +444,35 @@ class GitDirectory(BareDirectory):
         await super().refresh(caller)
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if caller is not None and WORK_FILE.fullmatch(name):
+            return LocalFileNode(self.area, await self.area.work.find(name, caller))
         found = await super().find(name, caller)
         if name == b"HEAD":
             self._check_name()
+            if caller is not None and self.area.creation.hides_head(caller):
+                raise errors.NotFound(name)
         return found
+
+    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
+        if not WORK_FILE.fullmatch(name):
+            return await super().create(name, mode, flags, caller)
+        file = GitWriteHandler(self.area, caller).area.work.create(name, caller)  # if the caller may push
+        return LocalFileNode(self.area, file), OpenLocalFile(file, direct_io=True)
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        if WORK_FILE.fullmatch(name):
+            await self.area.work.remove(name, caller)
+        else:
+            await super().unlink(name, caller)
+
+    async def rename(
+        self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        is_plain = target.key == self.key and not flags & ~RENAME_NOREPLACE
+        if is_plain and WORK_FILE.fullmatch(name) and WORK_FILE.fullmatch(new_name):
+            await self.area.work.rename(name, new_name, caller)
+        else:
+            await super().rename(name, target, new_name, flags, caller)
 
     def _check_name(self) -> None:
         settings = self.area.repository.settings

@@ -64,6 +64,7 @@ NEVER: Final = re.compile(
 LASTING_DIRECTORIES: Final = frozenset(
     (b"", b"refs", b"refs/heads", b"refs/tags", b"objects", b"objects/info", b"info", b"hooks")
 )
+DERIVED_DIRECTORIES: Final = (b"objects/info/commit-graphs", b"objects/pack/multi-pack-index.d")
 TOP: Final = (b"HEAD", b"config", b"description", b"hooks", b"info", b"objects", b"packed-refs", b"refs")
 # Git LFS by path. git-lfs writes an object into lfs/tmp, under its oid and some digits, and then renames it.
 LFS_DIRECTORY: Final = re.compile(rb"lfs(?:/tmp|/objects(?:/[0-9a-f]{2}){0,2})?")

@@ -45,6 +45,15 @@ class Spool(Protocol):
     def close(self) -> None: ...
 
 
+class IndexStore(Protocol):
+    """The git indexes that this host keeps, by repository and uid. Git compares their times with files'."""
+
+    async def load(self, repository: bytes, uid: int) -> tuple[bytes, int] | None: ...
+    async def save(self, repository: bytes, uid: int, content: bytes, time_ns: int) -> None: ...
+    async def remove(self, repository: bytes, uid: int) -> None: ...
+    def drop_deleted(self, exists: Callable[[bytes], object]) -> None: ...
+
+
 class ForgeHost(Protocol):
     """The services that the forge's tree needs from its host: git, temporary files and object
     verification.
@@ -52,12 +61,14 @@ class ForgeHost(Protocol):
 
     @property
     def git(self) -> GitRunner: ...
+    @property
+    def indexes(self) -> IndexStore: ...
     def spool(self) -> Spool: ...
     def is_alive(self, pid: int) -> bool:
         """Returns whether the process still exists; True if that cannot be determined."""
 
-    def is_receive_pack(self, pid: int) -> bool:
-        """Returns whether the process is git-receive-pack; False if that cannot be determined."""
+    def runs(self, pid: int, program: bytes) -> bool:
+        """Returns whether the process runs that program; False if that cannot be determined."""
 
     def begin_index(self, pack: Spool) -> Callable[[], Awaitable[bytes]]:
         """Starts verifying a pack. Returns an async function that waits for the result and returns the pack's
@@ -95,6 +106,8 @@ class LocalFile:
         self.is_sealed = False  # its bytes are being verified, or have been
         self.lfs_object: Pointer | None = None  # what it was stored as when it was closed
         self.is_synced = False  # by fsync(2): what it becomes must be on disk, too
+        self.is_private = False  # only its user may open it, whatever mode git gives it
+        self.at_utime: Callable[[LocalFile], Awaitable[None]] | None = None  # of a copy: stores it
         self.is_lost = False  # its content was in the previous daemon
         self.record: Callable[[], None] | None = None  # of a ref lock: updates its record in the ledger
 

@@ -5,13 +5,11 @@ effect on all hosts: a ref changes, or an object or pack is verified and stored.
 only on this host.
 """
 
-import errno
 import hashlib
-import logging
 import os
 import re
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -23,8 +21,14 @@ from aspenfs.features.forge.core.objects.pack_format import PackIndex
 from aspenfs.features.forge.core.refs.tags import packed_refs
 from aspenfs.features.forge.core.refs.update import RefChange
 from aspenfs.features.forge.core.repository import pack_name
+from aspenfs.features.forge.tree.bare.config import (
+    CONFIG_BYTES_MAX,
+    own_settings,
+    store_settings,
+    stored_settings,
+)
 from aspenfs.features.forge.tree.bare.layout import (
-    CONFIG,
+    DERIVED_DIRECTORIES,
     FAN_OUT,
     LASTING_DIRECTORIES,
     LFS_FILE,
@@ -42,25 +46,29 @@ from aspenfs.features.forge.tree.bare.local_files import (
 )
 from aspenfs.features.forge.tree.bare.transaction import NEW_PACKED, RefTransaction, is_ref_lock
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
+from aspenfs.features.forge.tree.nodes import logging_refusal
+from aspenfs.limits import KIB
 from aspenfs.vfs.tree import Caller
 
-log = logging.getLogger(__name__)
-
+TEMPLATE_BYTES_MAX: Final = 64 * KIB  # of a discarded file, which thus stays in memory
+_CONFIG_LOCK: Final = b"config.lock"
 _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
 # Locks and temporary files, which stay on this host.
 _HOST_LOCAL: Final = re.compile(
     rb"(refs/.+|HEAD|config|packed-refs|gc\.(pid|log)|shallow|objects/.+)\.lock"
     rb"|packed-refs\.new|shallow_[^/]+|gc\.(pid|log)"
-    rb"|FETCH_HEAD|objects/(pack|info|[0-9a-f]{2})/(\.?tmp[_-][^/]+|pack-[0-9a-f]{40}\.(keep|promisor|pack))"
+    rb"|objects/(pack|info|[0-9a-f]{2})/(\.?tmp[_-][^/]+|pack-[0-9a-f]{40}\.(keep|promisor|pack))"
     rb"|objects/tmp_obj[^/]+|info/refs_[^/]+|objects/info/(packs|commit-graphs?)_[^/]+"
     rb"|objects/pack/(pack_git2_[^/]+|tmp[^/]+\.pack)|objects/tmp_pack_[^/]+"  # libgit2, dulwich
     rb"|objects/(incoming_[^/]+\.(pack|idx)|noz[^/]+\.tmp)"  # JGit
+    rb"|objects/(info/commit-graphs|pack/multi-pack-index\.d)/tmp_[^/]+"
     rb"|lfs/tmp/[^/]+"  # git-lfs
 )
 # Files that readers can derive from the objects. They are discarded: a wrong one would mislead other clients.
 _DERIVED: Final = re.compile(
     rb"info/refs|objects/info/(packs|commit-graph)|objects/info/commit-graphs/.+"
     rb"|objects/pack/(pack-[0-9a-f]{40}\.(rev|bitmap|mtimes)|multi-pack-index.*)"
+    rb"|objects/pack/loose-[0-9a-f]{40}\.(pack|idx|rev)"  # `git maintenance` has packed stored objects
 )
 
 
@@ -70,7 +78,7 @@ class GitWriteHandler:
     """
 
     def __init__(self, area: MountedRepository, caller: Caller) -> None:
-        self.area, self.local = area, area.local
+        self.area, self.local, self._caller = area, area.local, caller
         self._user, self._pid = UserIds(caller.uid, caller.gid), caller.pid
         self._who, settings = area.who(self._user), area.repository.settings
         if not settings.may_push(self._who):
@@ -93,7 +101,10 @@ class GitWriteHandler:
         creates.
         """
         area = self.area
-        if not _HOST_LOCAL.fullmatch(path) and not QUARANTINE.fullmatch(path):
+        if area.creation.note_create(path, flags, self._caller):
+            return self._new_file(mode, TEMPLATE_BYTES_MAX)
+        is_copy = area.creation.is_copied(path, self._caller)
+        if not (is_copy or _HOST_LOCAL.fullmatch(path) or QUARANTINE.fullmatch(path)):
             raise errors.NotPermitted(
                 f"{path.decode(errors='replace')}: git makes no such file, and `aspen forge` does"
             )
@@ -105,10 +116,9 @@ class GitWriteHandler:
             there.check_kept()
             return there
         self.local.check_room(self._user.uid)
-        bytes_max = REF_FILE_BYTES_MAX if path.startswith(b"refs/") else FILE_BYTES_MAX
-        file = LocalFile(
-            area.host.spool(), mode & 0o755, *self._user, self._pid, area.forge.clock.time_ns(), bytes_max
-        )
+        file = self._new_file(mode, REF_FILE_BYTES_MAX if path.startswith(b"refs/") else FILE_BYTES_MAX)
+        if is_copy:
+            file.at_utime = partial(self._store_copy, path)
         self.local.add(path, file)  # at once: whoever comes while we wait finds it
         if path.endswith(b".lock"):
             try:
@@ -119,14 +129,28 @@ class GitWriteHandler:
                 raise
         return file
 
+    def _new_file(self, mode: int, bytes_max: int) -> LocalFile:
+        now_ns = self.area.forge.clock.time_ns()
+        return LocalFile(self.area.host.spool(), mode & 0o755, *self._user, self._pid, now_ns, bytes_max)
+
+    async def _store_copy(self, path: bytes, file: LocalFile) -> None:
+        """Stores a file that a clone has copied under its final name. Git sets the times last."""
+        if self.local.get(path) is file:
+            with logging_refusal(self._user.uid, path):
+                await self.area.creation.store_copy(self.local, path, file)
+
     async def _look(self, path: bytes, lock: LocalFile) -> None:
-        """Waits for a barrier, and records the current value of the locked ref or packed-refs in `lock`.
+        """Waits for a barrier, and records the current value of the locked file in `lock`.
 
         Git reads the value after locking, so it never sees an older one.
         """
         if path == b"packed-refs.lock":
             await self.area.fresh()
             lock.packed = await packed_refs(self.area.repository)
+        elif path == _CONFIG_LOCK:
+            lock.is_private = True  # it may get a URL with credentials
+            await self.area.fresh()
+            lock.base = stored_settings(self.area.repository, lock.uid)
         elif path.startswith((b"refs/", b"HEAD")):
             await self.area.fresh()
             lock.base = self.area.repository.refs.get(path.removesuffix(b".lock"))
@@ -147,7 +171,7 @@ class GitWriteHandler:
     async def _check_closed(self, path: bytes, file: LocalFile) -> None:
         if not file.size or self.local.get(path) is not file:
             return
-        with self._logging_refusal(path):
+        with logging_refusal(self._user.uid, path):
             await self._transaction().check(path, file)
 
     def make_directory(self, path: bytes) -> None:
@@ -163,8 +187,10 @@ class GitWriteHandler:
             if area.repository.refs.get(path) is not None or area.ref_below(path):
                 raise errors.AlreadyExists(path)
             self.local.make(path)
-        elif FAN_OUT.fullmatch(path):
+        elif FAN_OUT.fullmatch(path) or path in DERIVED_DIRECTORIES:
             self.local.make(path)
+        elif path == b"branches":  # an obsolete template; `git init` goes on after this error alone
+            raise errors.AlreadyExists(path)
         else:
             raise errors.ReadOnly(f"{path.decode(errors='replace')}: nothing is kept there")
 
@@ -192,7 +218,7 @@ class GitWriteHandler:
             self.local.drop(path)
         elif path in self.local.made and not self.local.names(path) and not self.area.ref_below(path):
             self.local.unmake(path)
-        else:
+        elif not self.area.creation.may_undo(self._caller):  # git stops its removal at the first error
             raise errors.DirectoryNotEmpty(path)
 
     # --- names ---
@@ -222,21 +248,11 @@ class GitWriteHandler:
         """Stores a file under its new name. Returns True if it is stored or not needed, False if it stays
         host-local.
         """
-        with self._logging_refusal(new_path):
+        with logging_refusal(self._user.uid, new_path):
             is_stored = await self._store(file, new_path)
         if is_stored and file.is_synced:
             await self.area.forge.store.committed(self.area.forge.store.revision)
         return is_stored
-
-    @contextmanager
-    def _logging_refusal(self, path: bytes) -> Iterator[None]:
-        """Logs the reason for an error in the block, because git prints only that the call failed."""
-        try:
-            yield
-        except errors.AspenError as error:
-            if error.errno != errno.EIO:  # those are logged for all trees
-                log.info("refused uid=%d path=%r: %s", self._user.uid, os.fsdecode(path), error)
-            raise
 
     async def _store(self, file: LocalFile, new_path: bytes) -> bool:
         area = self.area
@@ -247,14 +263,18 @@ class GitWriteHandler:
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
             if self.local.get(new_path + b".lock") is not file:
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
+            is_same_head = new_path == b"HEAD" and file.content(REF_FILE_BYTES_MAX).strip() == file.base
+            if is_same_head and not area.repository.settings.may_administer(self._who):
+                return True  # each checkout writes HEAD, which may take an admin
             await self._transaction().commit(new_path + b".lock", file)
             return True
         if new_path == b"packed-refs":
             await self._transaction().commit(NEW_PACKED, file)
             return True
-        if new_path == b"config":  # `git branch -m` and `-d` write it again as it was
-            if file.spool.read(0, len(CONFIG) + 1) != CONFIG:
-                raise errors.NotPermitted("config cannot be changed; see `aspen forge set`")
+        if new_path == b"config" and self.local.get(_CONFIG_LOCK) is file:
+            settings = own_settings(file.content(CONFIG_BYTES_MAX))
+            await store_settings(area.repository, file.uid, file.base or b"", settings)
+            area.creation.note_settings(settings, self._caller)
             return True
         if _DERIVED.fullmatch(new_path):
             return True
@@ -294,7 +314,7 @@ class GitWriteHandler:
 
     async def _take_closed_lfs(self, path: bytes, file: LocalFile, oid: bytes) -> None:
         # It may be unfinished: each close of a duplicated descriptor comes here. The rename checks it again.
-        with self._logging_refusal(path), suppress(errors.InvalidArgument):
+        with logging_refusal(self._user.uid, path), suppress(errors.InvalidArgument):
             await self._take_lfs(file, oid)
 
     async def _take_lfs(self, file: LocalFile, oid: bytes) -> None:

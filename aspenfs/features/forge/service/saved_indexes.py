@@ -1,0 +1,46 @@
+"""Keeps the git indexes of `git --work-tree` on this host's disk, in one file for each repository and uid."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import trio
+
+from aspenfs.features.forge.service.pack_cache import check_room, disk_errors
+from aspenfs.host.identity import write_file
+
+
+class SavedIndexes:
+    """Implements `IndexStore`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def _path(self, repository: bytes, uid: int) -> Path:
+        return self._directory / f"{repository.hex()}-{uid}"
+
+    async def load(self, repository: bytes, uid: int) -> tuple[bytes, int] | None:
+        path = self._path(repository, uid)
+        try:
+            time_ns = path.stat().st_mtime_ns  # most lookups end here, and need no thread
+            return await trio.Path(path).read_bytes(), time_ns
+        except FileNotFoundError:
+            return None
+
+    async def save(self, repository: bytes, uid: int, content: bytes, time_ns: int) -> None:
+        def write(path: Path) -> None:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            check_room(self._directory, len(content))
+            write_file(path, content)
+            os.utime(path, ns=(time_ns, time_ns))
+
+        with disk_errors():
+            await trio.to_thread.run_sync(write, self._path(repository, uid))
+
+    async def remove(self, repository: bytes, uid: int) -> None:
+        await trio.Path(self._path(repository, uid)).unlink(missing_ok=True)
+
+    def drop_deleted(self, exists: Callable[[bytes], object]) -> None:
+        for path in self._directory.glob("[0-9a-f]" * 16 + "-*"):
+            if not exists(bytes.fromhex(path.name.partition("-")[0])):
+                path.unlink(missing_ok=True)

@@ -1,0 +1,107 @@
+"""The settings that users write into a bare repository's `config`, such as remotes.
+
+Git trusts that file, and on a disk it refuses a repository of another user for that reason. In forge/ each
+user appears to be the owner, so each one sees the forge's settings and then only their own. Even a remote is
+not shared: it would make another user's git run ssh, or fetch a repository that only that user may read.
+"""
+
+import re
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
+from aspenfs.features.forge.tree.bare.layout import CONFIG
+from aspenfs.limits import KIB
+from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import delete, put
+
+CONFIG_BYTES_MAX: Final = 8 * KIB  # some 50 remotes; the ledger has a copy
+_SECTION: Final = re.compile(rb'\[([\w-]+)(?: "([^"\\:\0]+)")?\]')
+_SETTING: Final = re.compile(rb'([A-Za-z][A-Za-z0-9-]*)\s*=\s*(("?)(?:[^"\\\0]|\\[ntb"\\])*\3)')
+# None of these names a program, holds a secret outside a URL, or would have to bind other users.
+_ALLOWED: Final = re.compile(
+    rb"remote\..+\.(url|pushurl|fetch|push|mirror|tagopt|prune|prunetags|skip\w+|followremotehead)"
+    rb"|branch\..+\.(remote|pushremote|merge|rebase|description)|remotes\.[\w-]+|remote\.pushdefault"
+    rb"|user\.(name|email)|fetch\.prune(tags)?|push\.default|log\.excludedecoration|maintenance\.strategy"
+)
+# Git's probes find no modes and links here, though a work tree has both. A clone raises the version for a
+# while, which means nothing without an extension.
+_IGNORED: Final = (b"core.filemode", b"core.symlinks", b"core.repositoryformatversion")
+_SSH_PASSWORD: Final = re.compile(rb"(ssh://[^/:@\[]+):[^/\n]*(?=@)")
+# A user's name can be a token too. The second form is a password with a slash that was not escaped.
+_USER: Final = re.compile(rb"(?<!ssh)://([^/\n]*|[^/:\[\n]*:(?!\d*/).*)@")
+_QUERY: Final = re.compile(rb'(://[^?\s]*)\?(?:[^"\\\s]|\\")*')
+
+
+class _Setting(NamedTuple):
+    name: bytes  # as `git config --list` prints it
+    value: bytes  # with its quotes and escapes
+    header: bytes
+
+
+def _parse(content: bytes) -> list[_Setting]:
+    """Parses the part of git-config(1)'s syntax that git itself writes."""
+    found, section = [], None
+    for number, line in enumerate(map(bytes.strip, content.splitlines()), 1):
+        if matched := _SECTION.fullmatch(line):
+            section = matched
+        elif section and (matched := _SETTING.fullmatch(line)):
+            name = b".".join(filter(None, (section[1].lower(), section[2], matched[1].lower())))
+            found.append(_Setting(name, matched[2], section[0]))
+        elif line and not line.startswith((b"#", b";")):
+            raise errors.InvalidArgument(f"config, line {number}: not a setting that the forge keeps")
+    return [one for one in found if one.name not in _IGNORED]
+
+
+_FIXED: Final = _parse(CONFIG)
+
+
+def own_settings(content: bytes) -> bytes:
+    """Returns what a new `config` adds to the forge's settings, in the same syntax.
+
+    Raises NotPermitted if it changes one of those, or has a setting that is not allowed.
+    """
+    settings = _parse(content)
+    own = [one for one in settings if one not in _FIXED]
+    refused = [one for one in own if not _ALLOWED.fullmatch(one.name)]
+    if refused := refused or [one for one in _FIXED if one not in settings]:
+        name = refused[0].name.decode(errors="replace")
+        raise errors.NotPermitted(f"{name} cannot be set here: see `aspen forge set`, or use `git -c`")
+    lines = []
+    for header, group in groupby(own, attrgetter("header")):
+        lines.append(header + b"\n")
+        lines += (b"\t%b = %b\n" % (one.name.rpartition(b".")[2], one.value) for one in group)
+    return b"".join(lines)
+
+
+def strip_credentials(settings: bytes) -> bytes:
+    """Removes user, password and query from each URL. The user of SSH stays, since it is no secret."""
+    return _QUERY.sub(rb"\1", _USER.sub(b"://", _SSH_PASSWORD.sub(rb"\1", settings)))
+
+
+def stored_settings(repository: Repository, uid: int) -> bytes:
+    record = repository.store.get(_key(repository, uid))
+    return record.value if record else b""
+
+
+async def store_settings(repository: Repository, uid: int, former: bytes, settings: bytes) -> None:
+    """Stores a user's settings without credentials. Raises Stale unless the stored ones are `former`."""
+    store, key, value = repository.store, _key(repository, uid), strip_credentials(settings)
+    if value == former:
+        return
+    await store.require_level(levels.GIT_CONFIG)
+    retry = retry_of("the repository")
+    while retry.attempt():
+        if stored_settings(repository, uid) != former:
+            raise errors.Stale("config was changed on another host: try again")
+        compares = [repository.still_exists(), unchanged(store, key)]
+        if (await store.txn(compares, [put(key, value) if value else delete(key)])).succeeded:
+            return
+
+
+def _key(repository: Repository, uid: int) -> bytes:
+    return rows.GIT_CONFIG + repository.id + uid.to_bytes(4, "big")

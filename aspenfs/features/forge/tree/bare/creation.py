@@ -1,0 +1,119 @@
+"""Lets `git init` and `git clone` fill a repository that their mkdir(2) has already made whole.
+
+Git expects an empty directory. It copies templates into it, writes HEAD only if there is none, and removes
+everything when a clone fails. The exceptions for that hold on one host, for the user who made the directory,
+and until the repository has a ref or an issue.
+"""
+
+import os
+import re
+from typing import Final
+
+from aspenfs.features.forge.core.repositories import Forge, is_unused
+from aspenfs.features.forge.core.repository import Repository, pack_name
+from aspenfs.features.forge.tree.bare.config import stored_settings
+from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
+from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
+from aspenfs.vfs.tree import Caller
+
+HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused
+_STOCK_TEMPLATE: Final = re.compile(rb"hooks/[^/]+\.sample|info/exclude")
+_COPIED: Final = re.compile(rb"objects/(?!.*(tmp|incoming|alternates|pack_git2_|\.lock$|\.keep$)).+")
+
+
+class Creation:
+    """The making of one repository on this host.
+
+    `makers` is a table of the ledger, with the uid and pid of each mkdir(2) by repository.
+    """
+
+    def __init__(
+        self, forge: Forge, identity: bytes, host: ForgeHost, makers: dict[bytes, tuple[int, int]]
+    ) -> None:
+        self._forge, self._id, self._host, self._makers = forge, identity, host, makers
+        self._headless: tuple[int, int] | None = None  # the uid and pid that find no HEAD
+        self._hidden_ns = 0
+        self._settings = b""  # with the credentials of a clone, which reads its URL back from `config`
+
+    @property
+    def _repository(self) -> Repository:
+        return self._forge.by_id(self._id)
+
+    def begin(self, caller: Caller) -> None:
+        self._makers[self._id] = caller.uid, caller.pid
+        if self._host.runs(caller.pid, b"git"):
+            self._hide_head(caller)
+
+    def end_if_over(self) -> None:
+        if maker := self._makers.get(self._id):
+            is_used = not is_unused(self._repository)
+            if is_used or not self._host.is_alive(maker[1]):
+                self._settings = b""
+            if is_used:
+                del self._makers[self._id]
+
+    def _is_makers_user(self, caller: Caller) -> bool:
+        maker = self._makers.get(self._id)
+        return maker is not None and maker[0] == caller.uid and is_unused(self._repository)
+
+    def _is_maker(self, caller: Caller) -> bool:
+        return self._is_makers_user(caller) and self._makers[self._id][1] == caller.pid
+
+    def may_undo(self, caller: Caller) -> bool:
+        """Whether the caller is a failed clone, or its user who removes what a killed one has left."""
+        return self._is_maker(caller) or (
+            self._is_makers_user(caller) and b"[remote " in stored_settings(self._repository, caller.uid)
+        )
+
+    # --- HEAD and templates ---
+
+    def _hide_head(self, caller: Caller) -> None:
+        self._headless, self._hidden_ns = (caller.uid, caller.pid), self._forge.clock.monotonic_ns()
+
+    def hides_head(self, caller: Caller) -> bool:
+        is_recent = self._forge.clock.monotonic_ns() - self._hidden_ns < HIDDEN_NS
+        return is_recent and self._headless == (caller.uid, caller.pid)
+
+    def note_create(self, path: bytes, flags: int, caller: Caller) -> bool:
+        """Follows the steps of `git init`. Returns whether the new file is to be discarded."""
+        if path in (b"HEAD", b"HEAD.lock") and self.hides_head(caller):
+            self._headless = None
+            return path == b"HEAD"  # a newer git's placeholder, until it knows the branch of the clone
+        if flags & os.O_EXCL and _STOCK_TEMPLATE.fullmatch(path):
+            if self._is_makers_user(caller) and not self._repository.settings.is_branch_chosen:
+                self._hide_head(caller)  # `git init` after `mkdir`
+            return True
+        return path.startswith((b"hooks/", b"info/")) and self.hides_head(caller)
+
+    # --- config ---
+
+    def note_settings(self, settings: bytes, caller: Caller) -> None:
+        if self._is_makers_user(caller):
+            self._settings = settings if self._is_maker(caller) else b""
+
+    def unstored_settings(self, caller: Caller) -> bytes:
+        return self._settings if self._settings and self._is_maker(caller) else b""
+
+    # --- a clone from a path, which copies objects/ file by file ---
+
+    def is_copied(self, path: bytes, caller: Caller) -> bool:
+        return self._is_maker(caller) and bool(_COPIED.fullmatch(path))
+
+    async def store_copy(self, local: LocalFileTable, path: bytes, file: LocalFile) -> None:
+        """Verifies and stores a pack or a loose object. Other files derive from those, and are dropped."""
+        host, now_ns = self._host, self._forge.clock.time_ns()
+        file.is_sealed = True
+        if loose := LOOSE_FILE.fullmatch(path):
+            name = bytes.fromhex((loose[1] + loose[2]).decode())
+            await host.take_loose(self._repository, name, file.spool, now_ns)
+        elif path.endswith((b".pack", b".idx")):
+            pair = [path.rpartition(b".")[0] + suffix for suffix in (b".pack", b".idx")]
+            pack, copied_index = map(local.file, pair)
+            if pack is None or copied_index is None:
+                return  # a stored pack has both names, and git could not create the second
+            pack.is_sealed = True
+            index = await host.begin_index(pack.spool)()
+            await host.store_pack(self._repository, pack_name(index), pack.spool, index, now_ns)
+            for one in pair:
+                local.drop(one)
+        local.drop(path)

@@ -1,0 +1,157 @@
+"""The rules behind `git init`, `git clone`, `git config` and `mv` in forge/, without a kernel."""
+
+import os
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.forge.tree.bare.config import own_settings, strip_credentials
+from aspenfs.features.forge.tree.bare.layout import CONFIG
+from aspenfs.features.forge.tree.folders import EMPTY_FOLDERS_MAX
+from aspenfs.fuse.extra_requests import RawCaller
+from tests.features.forge.paths import Paths, user
+from tests.support.forge.teams import ADMIN, ANN, in_team
+
+REMOTE = b'[remote "origin"]\n\turl = https://ann:hunter2@host/x\n'
+OTHER_PROCESS = RawCaller(0, 0, 1, 0o022)
+
+
+async def allow(*_):
+    pass
+
+
+async def configure(paths, repository, settings):
+    await paths.create(f"{repository}/config.lock", CONFIG + settings)
+    await paths.rename(f"{repository}/config.lock", f"{repository}/config")
+
+
+@pytest.mark.parametrize(
+    ("url", "stored"),
+    [
+        (b"https://token@host/x", b"https://host/x"),
+        (b"https://a:p@ss@host:8/x@y", b"https://host:8/x@y"),
+        (b"https://a:p/ss@host/x", b"https://host/x"),
+        (b'"https://host/x?token=a;b"', b'"https://host/x"'),
+        (b"ssh://git:pass@host:22/x", b"ssh://git@host:22/x"),
+        *((same, same) for same in (b"git@host:x", b"https://host:8/@a", b"file:///a@b", b"ssh://a@h:2/x")),
+    ],
+)
+def test_credentials_are_stripped(url, stored):
+    rest = b"\n[user]\n\temail = a@b\n"
+    assert strip_credentials(b"url = " + url + rest) == b"url = " + stored + rest
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"[core]\nfsmonitor = x",
+        b"[include]\npath = /x",
+        b'[remote "a"]\nuploadpack = x',
+        b"[http]\nextraHeader = secret",
+        b'[remote "https://a:b@c"]\nurl = x',
+        b"[user] [core]\nname = x",
+        b"[user]\nname = x\\",
+        b'[user]\nname = "x',
+    ],
+)
+def test_other_settings_are_refused(text):
+    with pytest.raises((errors.NotPermitted, errors.InvalidArgument)):
+        own_settings(CONFIG + text)
+
+
+def test_a_setting_of_the_forge_cannot_be_unset():
+    with pytest.raises(errors.NotPermitted, match="hookspath"):
+        own_settings(CONFIG.replace(b"hooksPath", b"#"))
+
+
+@in_team
+async def test_only_the_clone_reads_its_credentials_and_only_its_user_the_remote(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    await paths.mkdir("new.git")
+    await configure(paths, "new.git", REMOTE)
+    await paths.create("new.git/config.lock", REMOTE)
+    assert await paths.read("new.git/config") == CONFIG + REMOTE
+    ino = await paths.ino("new.git/config")
+    assert "hunter2" not in repr((list(team.store.scan(b"g/", b"g0")), paths.tree.describe(ino)))
+    paths.caller = OTHER_PROCESS
+    assert (await paths.read("new.git/config")).endswith(b"https://host/x\n")
+    paths.caller = user(4711)
+    assert await paths.read("new.git/config") == CONFIG
+    with pytest.raises(errors.AccessDenied):
+        await paths.read("new.git/config.lock")
+    with pytest.raises(errors.Stale):
+        await paths.tree.open(ino, os.O_RDONLY, paths.caller)
+
+
+@in_team
+async def test_config_does_not_undo_the_change_of_another_host(team, tmp_path):
+    here, there = Paths(team, tmp_path), Paths(team, tmp_path)
+    await here.create("r.git/config.lock", CONFIG + b"[user]\nname = x\n")
+    await configure(there, "r.git", REMOTE)
+    with pytest.raises(errors.Stale):
+        await here.rename("r.git/config.lock", "r.git/config")
+
+
+@in_team
+async def test_rmdir_takes_back_only_an_unused_clone(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    for name in ("made", "killed", "used"):
+        await paths.mkdir(f"{name}.git")
+        await configure(paths, f"{name}.git", REMOTE * (name != "made"))
+    await team.forge.tracker(team.forge.find("used")).open_issue(ANN, "title")
+    for paths.caller, name in ((user(0), "used"), (user(4711), "killed"), (OTHER_PROCESS, "made")):
+        with pytest.raises(errors.NotPermitted):
+            await paths.rmdir(f"{name}.git")
+    with pytest.raises(errors.DirectoryNotEmpty):
+        await team.forge.delete("r", ADMIN, if_unused=True)
+    await paths.rmdir("killed.git")
+    assert team.forge.names() == ["made", "r", "used"]
+
+
+@in_team
+async def test_a_folder_moves_only_if_all_its_repositories_may(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    await team.forge.create("team/z", ADMIN)
+    paths.caller = user(4711)
+    await paths.mkdir("team/a.git")
+    await paths.mkdir("team/empty")
+    with pytest.raises(errors.NotPermitted):
+        await paths.rename("team", "crew")
+    assert team.forge.names() == ["r", "team/a", "team/z"]
+    paths.caller = user(0)
+    await paths.rename("team", "crew")
+    assert await paths.listdir("") == ["crew", "r", "r.git"]
+    assert await paths.listdir("crew") == ["a", "a.git", "empty", "z", "z.git"]
+
+
+@in_team
+async def test_empty_folders_are_bounded_and_yield_to_repositories(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    for number in range(EMPTY_FOLDERS_MAX):
+        await paths.mkdir(f"f{number}")
+    with pytest.raises(errors.NoSpace):
+        await paths.mkdir("more")
+    await paths.rmdir("f0")
+    await paths.mkdir("more")
+    await team.forge.create("more", ADMIN)
+    assert "policy.toml" in await paths.listdir("more")
+    for name in (".git", "a b.git", "a.git.git", "é"):
+        with pytest.raises(errors.InvalidArgument):
+            await paths.mkdir(name)
+
+
+@in_team
+async def test_an_index_is_its_users_and_ends_with_the_repository(team, tmp_path):
+    paths = Paths(team, tmp_path)
+    await paths.create("r.git/index.lock", b"entries")
+    await paths.rename("r.git/index.lock", "r.git/index")
+    paths.tree.drop_abandoned()
+    assert await Paths(team, tmp_path).read("r.git/index") == b"entries"
+    paths.caller = user(4711)
+    with pytest.raises(errors.NotFound):
+        await paths.ino("r.git/index")
+    with pytest.raises(errors.AccessDenied):
+        await paths.create("r.git/index.lock")
+    await team.forge.delete("r", ADMIN)
+    paths.tree.drop_abandoned()
+    assert not list((tmp_path / "host-indexes").iterdir())

@@ -1,0 +1,120 @@
+"""git, mkdir and mv manage repositories in forge/ as on a disk (docs/forge/by-path.md)."""
+
+import base64
+import json
+import threading
+from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from tests.support.forge.everyday import differences
+from tests.support.forge.gits import commit, git, make, refused, run
+
+NOBODY = 65534
+POLICY = b"""
+path "forge/unprivileged/*" { capabilities = ["create"] }
+path "forge/team/*"         { capabilities = ["create", "sudo"] }
+path "forge/home/nobody/*"  { capabilities = ["create", "delete", "sudo"] }
+"""
+
+
+@pytest.mark.timeout(400)
+def test_everyday_commands_end_as_on_a_disk(mount, ext4):
+    found = list(differences(mount.mountpoint / "forge/everyday", ext4 / "everyday", step=mount.extend))
+    assert not found, "\n".join(found)
+
+
+def test_the_umask_decides_whether_a_repository_is_private(mount):
+    forge = mount.mountpoint / "forge"
+    for umask in ("022", "077"):
+        assert not run(forge, "sh", "-c", f"umask {umask}; git init --bare u{umask}.git").returncode
+    git(forge, "ls-remote", "u022.git", uid=NOBODY)
+    refused(forge, "ls-remote", "u077.git", uid=NOBODY)
+    assert json.loads(mount.aspen("forge", "show", "u077", "--json"))["readers"] == ["root"]
+
+
+class WithPassword(BaseHTTPRequestHandler):
+    """Serves the repository `server.work` to ann:hunter2, by version 2 of git's protocol."""
+
+    def do_GET(self):
+        self.answer("advertisement", b"", "--advertise-refs")
+
+    def do_POST(self):
+        self.answer("result", self.rfile.read(int(self.headers["Content-Length"])))
+
+    def answer(self, kind, request, *options):
+        is_known = self.headers["Authorization"] == "Basic " + base64.b64encode(b"ann:hunter2").decode()
+        self.send_response(200 if is_known else 401)
+        self.send_header("WWW-Authenticate", 'Basic realm="git"')
+        self.send_header("Content-Type", f"application/x-git-upload-pack-{kind}")
+        self.end_headers()
+        if is_known:
+            command = "git", "upload-pack", "--stateless-rpc", *options, "."
+            self.wfile.write(run(self.server.work, *command, stdin=request, GIT_PROTOCOL="version=2").stdout)
+
+
+def test_a_clone_uses_its_password_and_stores_none(mount):
+    work, bare = make(mount.base / "served", 0), mount.mountpoint / "forge/served.git"
+    head = commit(work, "f", "text")
+    with HTTPServer(("127.0.0.1", 0), WithPassword) as server:
+        server.work, address = work, f"127.0.0.1:{server.server_port}/x"
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        try:
+            refused(work, "clone", "--mirror", f"http://ann:hunter1@{address}", str(bare))
+            git(work, "clone", "--mirror", f"http://ann:hunter2@{address}", str(bare))
+        finally:
+            server.shutdown()
+    assert git(bare, "rev-parse", "HEAD") == head
+    assert git(bare, "remote", "get-url", "origin") == f"http://{address}"
+
+
+def test_a_writer_deploys_a_protected_branch_across_a_crash(own_mount):
+    mount = own_mount
+    work, bare = make(mount.base / "deployed", uid=NOBODY), mount.mountpoint / "forge/deployed.git"
+    mount.aspen("forge", "create", "deployed")
+    mount.aspen("forge", "set", "deployed", "--writer", "*", "--protect", "main")
+    as_writer = partial(git, uid=NOBODY)
+    run(work, "mkdir", "site", uid=NOBODY)
+
+    def deploy():
+        as_writer(work, "push", str(bare), "main")
+        as_writer(bare, f"--work-tree={work}/site", "checkout", "-f", "main")
+        return [path.name for path in (work / "site").iterdir()]
+
+    assert deploy() == ["f"]
+    as_writer(bare, "remote", "add", "own", str(work))
+    assert (git(bare, "ls-files"), git(bare, "remote")) == ("", "")
+    mount.crash()
+    as_writer(work, "mv", "f", "g")
+    as_writer(work, "commit", "-m", "Rename")
+    assert (deploy(), as_writer(bare, "remote")) == (["g"], "own")
+
+
+def test_a_user_creates_and_renames_what_the_policies_allow(own_mount):
+    forge = own_mount.mountpoint / "forge"
+
+    def succeeds(line):
+        return not run(forge, "sh", "-c", line, uid=NOBODY).returncode
+
+    assert not succeeds("mkdir sealed.git")
+    own_mount.aspen("secrets", "init", "--shares", "1", "--threshold", "1")
+    own_mount.aspen("secrets", "policy", "put", "people", "-", stdin=POLICY)
+    own_mount.aspen("identity", "link", "nobody", "unix:nobody")
+    own_mount.aspen("identity", "group", "developers", "--add=nobody", "--policies", "people")
+    work = make(own_mount.base / "work", uid=NOBODY)
+    assert not succeeds(f"git clone --bare -b none {work} team/a.git")
+    assert succeeds(f"git clone --bare {work} team/a.git && git init --bare home/nobody/b.git")
+    (forge / "home/nobody/roots.git").mkdir()
+    for line in (
+        "mkdir top.git",
+        "mkdir other",
+        "mkdir -p unprivileged/c.git",
+        "mv team/a.git home/nobody/",
+        "mv home/nobody/b.git .",
+        "mv home/nobody/roots.git team/",
+    ):
+        assert not succeeds(line), line
+    assert succeeds("mv home/nobody/b.git team/")
+    listed = {one["name"]: one["admins"] for one in json.loads(own_mount.aspen("forge", "list", "--json"))}
+    assert listed == {"home/nobody/roots": ["root"], "team/a": ["nobody"], "team/b": ["nobody"]}
