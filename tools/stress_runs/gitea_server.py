@@ -12,12 +12,12 @@ import secrets
 import shutil
 import subprocess
 from contextlib import closing, suppress
-from pathlib import Path
 from urllib.parse import urlencode
 
 from tests.support.forge.gits import git
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
+from tools.harness.conda import installed
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import scratch
 
@@ -58,16 +58,7 @@ LEVEL = Warn
 
 def find_gitea():
     """The program on the PATH, or else conda-forge's, which is installed in the user's cache once."""
-    if found := shutil.which("gitea"):
-        return found
-    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "aspenfs" / f"gitea-{VERSION}"
-    if not (prefix / "bin" / "gitea").exists():
-        if not shutil.which("micromamba"):
-            raise SystemExit("neither gitea nor micromamba is on the PATH; install one of them")
-        install = ["micromamba", "create", "-qy", "-p", str(prefix), "-c", "conda-forge", f"gitea={VERSION}"]
-        if subprocess.run(install, check=False).returncode:
-            raise SystemExit(f"micromamba could not install Gitea {VERSION}; put a gitea on the PATH")
-    return str(prefix / "bin" / "gitea")
+    return shutil.which("gitea") or str(installed("gitea", VERSION))
 
 
 class Browser:

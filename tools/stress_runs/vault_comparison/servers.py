@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
+from tools.harness.conda import installed
 from tools.stress_runs.vault_comparison.answers import Reply
 
 VERSION: Final = "2.0.1"  # the table of differences and the recorded answers are this release's
@@ -78,16 +79,7 @@ class Server(NamedTuple):
 
 def find_vault() -> str:
     """The program on the PATH, or else conda-forge's, which is installed in the user's cache once."""
-    if found := shutil.which("vault"):
-        return found
-    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "aspenfs" / f"vault-{VERSION}"
-    if not (prefix / "bin" / "vault").exists():
-        if not shutil.which("micromamba"):
-            raise SystemExit("neither vault nor micromamba is on the PATH; install one of them")
-        install = ["micromamba", "create", "-qy", "-p", str(prefix), "-c", "conda-forge", f"vault={VERSION}"]
-        if subprocess.run(install, check=False).returncode:
-            raise SystemExit(f"micromamba could not install Vault {VERSION}; put a vault on the PATH")
-    return str(prefix / "bin" / "vault")
+    return shutil.which("vault") or str(installed("vault", VERSION))
 
 
 @contextmanager

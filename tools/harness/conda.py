@@ -1,0 +1,20 @@
+"""Installs other projects' programs from conda-forge, into the user's cache."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+
+def installed(program: str, version: str = "") -> Path:
+    """The path of a program. A given version is installed once; without one, the newest is each time."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    prefix = cache / "aspenfs" / f"{program}-{version or 'newest'}"
+    if not version or not (prefix / "bin" / program).exists():
+        if not shutil.which("micromamba"):
+            raise SystemExit(f"micromamba is not on the PATH; install it, or provide {program} yourself")
+        package = f"{program}={version}" if version else program
+        install = ["micromamba", "create", "-qy", "-p", str(prefix), "-c", "conda-forge", package]
+        if subprocess.run(install, check=False).returncode:
+            raise SystemExit(f"micromamba could not install {package}; provide {program} yourself")
+    return prefix / "bin" / program
