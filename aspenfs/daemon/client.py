@@ -233,6 +233,8 @@ class Client:
         return *counts, self._facts["losses"][2]
 
     async def _sweep(self) -> None:
+        if self._link.is_hard and tap.device() >= 0 and not tap.is_connected():
+            self._link.is_hard = False  # after an unmount, waiting calls would keep this daemon for ever
         self._remote.sweep()
         self._remote.files.update_ledger()
         self._losses()

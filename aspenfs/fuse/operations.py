@@ -21,6 +21,7 @@ from aspenfs.fuse import tap
 from aspenfs.fuse.listing_ages import ListingAges
 from aspenfs.fuse.slots import SYNCING
 from aspenfs.fuse.streaming_files import StreamingFiles
+from aspenfs.fuse.waiting import abandoned, hold, own_abandoned
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -81,7 +82,12 @@ def errors_to_errno(method: Method) -> Method:
     @functools.wraps(method)
     async def wrapped(*arguments: Any) -> Any:
         try:
-            return await method(*arguments)
+            if abandoned:
+                await hold()
+            result = await method(*arguments)
+            if abandoned and (request := own_abandoned()):
+                request.arguments, request.result = arguments, result
+            return result
         except errors.AspenError as error:
             if error.errno == errno.EIO:
                 log.error("%s: %s", method.__name__, error)
@@ -460,6 +466,8 @@ class Operations(pyfuse3.Operations):
         position, owner = start_id, fs.inodes.locate(inode)[0]
         while listed := await fs.directories.names(inode, position, size // DIRENTPLUS_BYTES_MIN + 1):
             found = await fs.directories.lookup_all(inode, [name for name, _ in listed])
+            if abandoned and own_abandoned():  # the kernel would count no lookups
+                return True
             for (name, position), entry in zip(listed, found, strict=True):
                 if entry is None or (owner.has_keys and fs.is_hidden(owner, entry[2].ino)):
                     fs.directories.note_skipped(inode)

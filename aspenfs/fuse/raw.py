@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import pyfuse3
 import trio
 
-from aspenfs.fuse import tap
+from aspenfs.fuse import tap, waiting
 from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.host.echo import GID as ECHO_GID
 
@@ -52,7 +52,7 @@ FastPath = Callable[[RawRequest], bytes | None]
 
 @dataclass(frozen=True, slots=True)
 class Uninterruptible:
-    """A `Handler` that only the end of the session cancels, and no signal to its caller."""
+    """A `Handler` that only the end of the session cancels. `interrupts.py` frees a killed caller."""
 
     handler: Handler
 
@@ -100,6 +100,7 @@ class RawCalls:
                 return self._initialised is not None and self._initialised(header, arguments)
             if opcode == INTERRUPT:
                 (interrupted,) = _INTERRUPTED.unpack_from(arguments)
+                waiting.signalled.add(interrupted)
                 scope = self._under_way.get(interrupted)
                 if scope is None:
                     return self.endless.interrupt(interrupted)
@@ -116,7 +117,7 @@ class RawCalls:
                 tap.reply(unique, payload)
                 return True
             self._under_way[unique] = scope = trio.CancelScope()
-            self._nursery.start_soon(self._serve, handler, request, scope)
+            self._nursery.start_soon(self._serve, handler, request, scope, tap.HEADER.pack(*header))
         except pyfuse3.FUSEError as refused:
             tap.reply(unique, error=refused.errno)
         except Exception:
@@ -125,8 +126,11 @@ class RawCalls:
             tap.reply(unique, error=errno.EIO)
         return True
 
-    async def _serve(self, handler: Handler, request: RawRequest, scope: trio.CancelScope) -> None:
-        payload, error = b"", errno.EINTR
+    async def _serve(
+        self, handler: Handler, request: RawRequest, scope: trio.CancelScope, header: bytes
+    ) -> None:
+        payload, error, task = b"", errno.EINTR, trio.lowlevel.current_task()
+        waiting.suspended[task] = header + request.arguments
         try:
             with nullcontext() if isinstance(handler, Uninterruptible) else scope:
                 payload = await handler(request)
@@ -138,4 +142,5 @@ class RawCalls:
             error = errno.EIO
         finally:
             del self._under_way[request.unique]
+            waiting.ended(task)
         tap.reply(request.unique, payload, error)

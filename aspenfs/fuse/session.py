@@ -11,6 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.fuse import expiry, loop, mounts, tap
+from aspenfs.fuse.interrupts import Interrupts
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.raw import RawCalls
@@ -75,6 +76,7 @@ async def serve(
         notifier.start()
         async with trio.open_nursery() as nursery:
             calls.start(nursery)
+            nursery.start_soon(Interrupts(operations, notifier).run)
             if inherited is None:
                 nursery.start_soon(_announce, mountpoint, ready)
             else:

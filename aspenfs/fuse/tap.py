@@ -25,6 +25,7 @@ _LIBRARY: Final = Path(__file__).with_name("libtap.so")
 HEADER: Final = struct.Struct("=IIQQIIIHH")
 _INVAL_INODE_OUT: Final = struct.Struct("=Qqq")  # inode, offset, length
 _NOTIFY_INVAL_INODE: Final = 2
+HEAD_BYTES: Final = 128  # as in tap.c
 ARGUMENTS: Final = HEADER.size  # where a request's arguments begin
 
 
@@ -69,7 +70,7 @@ _library.tap_take.restype = _library.tap_share.restype = _library.tap_repeat.res
 _library.tap_share.argtypes = ctypes.c_void_p, ctypes.c_void_p
 _library.tap_send.argtypes = ctypes.c_int, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint32
 _library.tap_invalidate.argtypes = ctypes.c_int, ctypes.c_void_p, ctypes.c_int
-_head: Final = memoryview((ctypes.c_ubyte * 128).in_dll(_library, "tap_head")).cast("B")
+_head: Final = memoryview((ctypes.c_ubyte * HEAD_BYTES).in_dll(_library, "tap_head")).cast("B")
 _unique: Final = ctypes.c_uint64.from_buffer(_head, 8)
 _fd: Final = ctypes.c_int.in_dll(_library, "tap_fd")
 _is_mute: Final = ctypes.c_int.in_dll(_library, "tap_is_mute")
@@ -111,6 +112,15 @@ def is_connected() -> bool:
 
 def header() -> FuseInHeader:
     return FuseInHeader._make(HEADER.unpack_from(_head))
+
+
+def head() -> bytes:
+    return _head.tobytes()
+
+
+def restore(saved: bytes) -> None:
+    """Makes the request with this `head` the current one again."""
+    _head[:] = saved
 
 
 def unique() -> int:

@@ -19,6 +19,7 @@ from typing import Any, Final, cast
 
 import trio
 
+from aspenfs.fuse import tap, waiting
 from aspenfs.fuse.idle import IdleWaiter, RunnableTasks, private_parts_missing
 
 SessionLoop = Callable[..., Coroutine[Any, Any, None]]
@@ -111,6 +112,7 @@ class WorkerTurns:
         try:
             await self._steps(worker, loop(*args))
         finally:
+            waiting.ended(worker.task)
             if self._holder is worker:
                 self._pass_on(born=False)
 
@@ -128,6 +130,7 @@ class WorkerTurns:
             except StopIteration:
                 return
             if self._serving and self._holder is worker:
+                waiting.suspended[worker.task] = tap.head()
                 self._pass_on(born=True)
             try:
                 argument = yield trap
@@ -158,6 +161,8 @@ class WorkerTurns:
         if self._holder is worker or self._closing:
             self._serving = False
             return DONE
+        assert worker is not None
+        waiting.ended(worker.task)
         if self._holder is None:
             self._holder = worker
             return DONE

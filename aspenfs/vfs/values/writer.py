@@ -36,6 +36,7 @@ class WriterHandle(ValueHandle):
     writing_thread = 0  # of the last write; the mount sets it
     _authors: tuple[int, ...] = ()
     _last_thread = 0
+    _killed_closers: tuple[int, ...] = ()
     _is_killed = is_busy = False
     _is_editor = False  # it began with an edit, as for a database's journal, whose truncation is a commit
     _error: errors.AspenError | None = None
@@ -304,11 +305,24 @@ class WriterHandle(ValueHandle):
         while any(isinstance(one, WriterHandle) and one.is_written and one.is_busy for one in view.handles):
             await view.wait_changed()
 
+    def note_unused(self) -> None:
+        """Notes that its open was interrupted, so that its truncation is not stored."""
+        self._is_killed = True
+
+    def note_closer(self, thread: int) -> None:
+        """Looks at a thread whose FLUSH is interrupted, since it may be gone when its turn comes."""
+        if self._is_killed_writer(Thread(thread)):
+            self._killed_closers += (thread,)
+
+    def _is_killed_writer(self, closer: Thread) -> bool:
+        is_known = closer.process in (self.process, *self._authors)
+        return (is_known or not self.is_written) and closer.is_being_killed()
+
     async def _is_last_close(self, thread: int) -> bool:
         """Whether no descriptor is left that could add to the draft. It also notices a killed writer."""
         closer = Thread(thread)
         process, known = closer.process, (self.process, *self._authors)
-        if (process in known or not self.is_written) and closer.is_being_killed():
+        if thread in self._killed_closers or self._is_killed_writer(closer):
             self._is_killed = True  # until another process goes on writing
             self._end_draft()
         elif self._is_killed and process == self.process:  # its script goes on, and may ask with `sync`

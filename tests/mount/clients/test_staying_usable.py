@@ -1,6 +1,8 @@
 """A client through rotations of its token and the CA, a boot before its member, and a long outage."""
 
 import json
+import re
+import signal
 from contextlib import closing
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from aspenfs.features.client_mounts.service import dial, link
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
 from tests.support.mount.evaluating import Caller
+from tests.support.mount.mounting import sleeps_in
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import Loopback
@@ -113,3 +116,76 @@ def test_a_hard_mount_waits_beyond_the_limit_of_a_soft_one(member, host):
     assert not caller.begin("mkdir('patient')").has_result(link.WAIT_S + 3)
     member.resume()
     assert caller.result() == "ok"
+
+
+# By name: what a process prepares, and the call in which it is killed.
+KILLED = {
+    "lookup": ("pass", "stat('absent')"),
+    "open": ("f = new('a')", "open(f'/proc/self/fd/{f}', O_RDONLY)"),
+    "create": ("pass", "open('.', O_RDWR | O_TMPFILE)"),
+    "append": ("f = new('a', flags=O_APPEND | O_DSYNC); flock(f, LOCK_EX)", "write(f, b'+')"),
+    "truncate": ("f = new('a')", "ftruncate(f, 1)"),
+    "empty": ("f = new('../../kv/emptied')", "open(f'/proc/self/fd/{f}', O_WRONLY | O_TRUNC)"),
+}
+
+
+def test_only_a_fatal_signal_or_ctrl_c_ends_a_call_that_waits_for_a_member(members, member, host):
+    host.attach(add_client(member, "all", "interrupted"), "-o", "hard")
+    handles = host.figure("handles")
+    killed = {name: caller_on(host) for name in KILLED}
+    for name, caller in killed.items():
+        caller.prepare(f"mkdir({name!r})", f"chdir({name!r})", KILLED[name][0])
+    patient = caller_on(host).prepare("f = new('log', flags=O_APPEND | O_DSYNC)")
+    typist = caller_on(host)
+    for caller in (patient, typist):
+        caller.prepare("import ctypes, signal as s; c = ctypes.CDLL(None, use_errno=True)")
+        caller.prepare("for n in s.SIGUSR1, s.SIGINT: s.signal(n, lambda *_: None)")
+    host.new_log()
+    member.aspen("secrets", "seal")
+    assert wait_for(lambda: host.member() is None)
+    patient.begin("c.write(f, b'+', 1)")  # Python would repeat it after EINTR
+    typist.begin("c.access(b'typo', 0) and strerror(ctypes.get_errno())")
+    for name, caller in killed.items():
+        caller.begin(KILLED[name][1])
+    for caller in (patient, typist, *killed.values()):
+        assert wait_for(lambda pid=caller.process.pid: sleeps_in(pid, "request_wait_answer"))
+        caller.process.send_signal(signal.SIGUSR1)  # the only signal that the kernel reports
+    for caller in (patient, typist):
+        caller.process.send_signal(signal.SIGINT)
+    for caller in killed.values():
+        caller.process.kill()
+    for caller in killed.values():
+        caller.process.wait(WAIT_S)
+    assert typist.result() == "Interrupted system call"
+    assert not patient.has_result()
+    open_secrets(members)
+    assert patient.result() == 1
+    assert patient("get(f)", "close(f)") == "old+ ok"
+    assert wait_for(lambda: host.figure("handles") <= handles)
+    assert host.sh("cat kv/emptied; flock files/append/a cat files/append/a") in ("oldold", "oldold+")
+    assert not re.findall("Traceback|fuse_reply", host.new_log())
+
+
+@long_only
+def test_without_a_majority_a_killed_program_ends_and_a_hard_client_waits():
+    with Cluster(3, network=Loopback(3)) as cluster, closing(ClientHost(1, cluster.network, "hard")) as host:
+        open_secrets(cluster.start())
+        make_export(member := cluster.wait_leader())
+        host.attach(add_client(member, "all", "patient", member))
+        killed = caller_on(member).prepare("f = new('a')", "flock(f, LOCK_EX)")
+        reader, writer = caller_on(host).prepare("listdir()"), caller_on(host).prepare("f = new('b')")
+        for other in set(cluster) - {member}:
+            other.pause()
+        writer.begin("put(f) or fsync(f)")
+        killed.begin("put(f) or fsync(f)")
+        member.wait_leaderless()
+        reader.begin("get(open('b', O_RDONLY))")
+        killed.process.terminate()
+        killed.process.wait(WAIT_S)
+        assert "a call is interrupted" in member.new_log()
+        assert not reader.has_result(link.WAIT_S + 10)
+        cluster.mend()
+        assert reader.result() in ("old", "new")
+        assert writer.result() == "ok"
+        assert member.sh("flock files/a cat files/a") in ("old", "new")
+        assert "Traceback" not in member.new_log()

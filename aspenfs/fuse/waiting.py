@@ -1,0 +1,87 @@
+"""The requests whose handlers have suspended, and the order of requests behind an abandoned one.
+
+A request is *abandoned* if `interrupts.py` has answered it while its handler still runs. The kernel then
+drops its locks and references, so `hold` keeps back the requests that those would have kept back. The tables
+are global like the tap: a process has one session. Layouts and opcodes are those of linux/fuse.h.
+"""
+
+import math
+import os
+import struct
+from typing import Any, Final
+
+import trio
+
+from aspenfs.fuse import tap
+from aspenfs.host.echo import GID as ECHO_GID
+from aspenfs.vfs.values.descriptors import Thread
+
+LOOKUP, OPEN, WRITE, RELEASE, FLUSH, OPENDIR, RELEASEDIR, SETLKW = 1, 14, 16, 18, 25, 27, 29, 33
+# SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, CREATE, RENAME2
+NAME_CHANGES: Final = frozenset({6, 8, 9, 10, 11, 12, 13, 35, 45})
+# SETATTR, SETXATTR, REMOVEXATTR, FALLOCATE, and both COPY_FILE_RANGEs
+_CHANGES: Final = NAME_CHANGES | {WRITE, 4, 21, 24, 43, 47, 53}
+_BEHIND_CHANGES: Final = frozenset({LOOKUP, FLUSH, 20, 44})  # and FSYNC, READDIRPLUS
+_SECOND_INODE_AT: Final = {12: 0, 13: 0, 45: 0, 47: 2, 53: 2}  # among the words
+_WORDS: Final = struct.Struct("=4Q")
+_FLAGS: Final = struct.Struct("=I8xI4xI")  # of an OPEN, a RELEASE and a WRITE
+_FLOCK_UNLOCK, _WRITE_CACHE = 2, 1
+_HOLD_S: Final = 30.0  # a member has given a change up by then; it may also wait for a held WRITE's page
+
+
+class Request:
+    """The decoded start of a request. Its handles, if it has any, are among its `words`."""
+
+    def __init__(self, head: bytes) -> None:
+        head = head.ljust(tap.HEAD_BYTES, b"\0")
+        self.header = header = tap.FuseInHeader._make(tap.HEADER.unpack_from(head))
+        self.opcode, self.words = header.opcode, _WORDS.unpack_from(head, tap.ARGUMENTS)
+        open_flags, release_flags, write_flags = _FLAGS.unpack_from(head, tap.ARGUMENTS)
+        self.inodes = {header.inode}
+        if self.opcode in _SECOND_INODE_AT:
+            self.inodes.add(self.words[_SECOND_INODE_AT[self.opcode]])
+        self.is_change = self.opcode in _CHANGES or (self.opcode == OPEN and bool(open_flags & os.O_TRUNC))
+        self.is_release, self._unlocks = self.opcode in (RELEASE, RELEASEDIR), release_flags & _FLOCK_UNLOCK
+        # No program waits for these, but a handler may.
+        self.is_internal = header.gid == ECHO_GID or (self.opcode == WRITE and write_flags & _WRITE_CACHE)
+        self.arguments: tuple[Any, ...] = ()  # of an abandoned request's handler, like the next two
+        self.result: Any = None
+        self.over = trio.Event()
+
+    def must_follow(self, earlier: "Request") -> bool:
+        if self.is_internal or self.header.unique <= earlier.header.unique:
+            return False
+        if self.is_release:  # a killed process keeps its locks until its last change has ended
+            is_writing = earlier.is_change or earlier.opcode == FLUSH
+            return self.words[0] in earlier.words or bool(self._unlocks and is_writing)
+        if not earlier.is_change:
+            return False
+        if self.inodes & earlier.inodes:
+            return self.is_change or self.opcode in _BEHIND_CHANGES
+        return self.opcode == FLUSH and Thread(self.header.pid).is_being_killed()
+
+
+suspended: Final[dict[trio.lowlevel.Task, bytes]] = {}  # the start of the request that each task serves
+abandoned: Final[dict[trio.lowlevel.Task, Request]] = {}
+signalled: Final[set[int]] = set()  # the requests for which the kernel has sent INTERRUPT
+
+
+def ended(task: trio.lowlevel.Task) -> None:
+    suspended.pop(task, None)
+    if abandoned and task in abandoned:
+        abandoned.pop(task).over.set()
+
+
+def own_abandoned() -> Request | None:
+    """Returns the current task's request, if that is abandoned."""
+    return abandoned.get(trio.lowlevel.current_task()) if abandoned else None
+
+
+async def hold() -> None:
+    """Waits, before a handler begins, for the abandoned requests that its request must follow."""
+    head = tap.head()
+    request = Request(suspended.get(trio.lowlevel.current_task(), head))
+    with trio.move_on_after(math.inf if request.is_release else _HOLD_S):
+        for earlier in list(filter(request.must_follow, abandoned.values())):
+            await earlier.over.wait()
+    tap.restore(head)
