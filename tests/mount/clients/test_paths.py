@@ -116,7 +116,7 @@ def test_a_link_in_a_read_only_path_leaves_a_file_writable(member: Node, host: C
 
 
 def test_a_mistyped_suffix_is_not_taken_for_a_name(member: Node) -> None:
-    assert ":ro or :rw" in member.refused("export", "create", "x", "secrets/secret/ci:r0")
-    assert "contradicts" in member.refused("export", "create", "x", "files/rw:rw", "--read-only")
+    assert ":ro or :rw" in member.sh("! aspen export create x secrets/secret/ci:r0 2>&1")
+    assert "contradicts" in member.sh("! aspen export create x files/rw:rw --read-only 2>&1")
     made = member.aspen("export", "create", "x", "secrets/secret/a:r0/", "secrets/secret/db:5432", "--json")
     assert [one["path"][15:] for one in json.loads(made)["export"]["paths"]] == ["a:r0", "db:5432"]

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import (
     GID,
+    MAKER,
     MODE,
     MTIME,
     UID,
@@ -405,7 +406,8 @@ class KeySpace:
             gid = int_attribute(marker.attributes, GID, self.gid)
             if directory:
                 mode |= stat.S_ISGID
-        return {MODE: mode, UID: caller.uid, GID: gid, MTIME: now}
+        maker = getattr(caller, "maker", b"")  # only the user of a client has one
+        return {MODE: mode, UID: caller.uid, GID: gid, MTIME: now, **({MAKER: maker} if maker else {})}
 
     def advance_times(self, inode: DirectoryInode) -> None:
         """Advances a directory's times after its entries were changed elsewhere, even if the clock stands

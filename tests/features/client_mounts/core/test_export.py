@@ -62,7 +62,7 @@ def test_a_name_has_nothing_that_a_policy_or_a_path_would_interpret(name: object
 def test_an_export_is_read_from_the_fields_of_a_later_release() -> None:
     export = Export("a", (ExportPath(b"kv/a", False),), 1, 2)
     assert Export.from_fields(msgpack.unpackb(msgpack.packb(export))) == export
-    assert Export.from_fields(["a", [[b"kv/a", False, "more"]], 1, 2, [], "more"]) == export
+    assert Export.from_fields(["a", [[b"kv/a", False, "more"]], *export[2:], "more"]) == export
     assert Export.from_fields(["a", [[b"kv/a", False]], 1, 2]) == export  # of release 0.3.0
     assert export.paths[0].id == export.paths[0]._replace(is_writable=True).id
 

@@ -73,8 +73,8 @@ def with_one_wrong(value: Any) -> Iterator[Any]:
 
 def test_a_wrong_type_or_name_is_refused_in_each_place_of_each_call() -> None:
     assert CALLS.keys() == protocol._CALLS.keys()
-    for call in WHOLE:
-        assert decode(msgpack.packb(call)) == call
+    for call in (*WHOLE, (*WHOLE[0], (7, 7, (8,)))):
+        assert decode(msgpack.packb(call)) == protocol.WireCall(*call)
         for wrong in (*with_one_wrong(call), (*call[:2], (*call[2], 0), call[3])):
             with pytest.raises(errors.ProtocolError):
                 decode(msgpack.packb(wrong))

@@ -21,9 +21,9 @@ def opened(number: int) -> Opened:
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_a_loss_is_reported_again_if_its_answer_may_have_ended_with_the_connection(is_resumed: bool) -> None:
     session = Session(Mock(), b"key", b"salt", 1)
-    session.user, session.handles[1] = Mock(), opened(1)
+    session.grant, session.user, session.handles[1] = Mock(), Mock(), opened(1)
     session.handles[1].target.sync = AsyncMock(side_effect=[errors.Lost(), None, None])
-    call = ClientCall(session, Mock(), Mock(), Mock())
+    call = ClientCall(session, Mock(), Mock(), Mock(), Mock())
     with pytest.raises(errors.Lost):
         trio.run(call.fsync, 1, False)
     if is_resumed:
