@@ -185,3 +185,48 @@ def test_the_pages_do_the_same(server):
     others = f"/forge/{server.create()}"
     assert "Settings" not in bob.get(others).texts("a")
     bob.get(f"{others}/-/settings", 403)
+
+
+def test_a_new_password_needs_the_present_one_and_guesses_lock_the_login(server):
+    server.write("auth/userpass/users/cy", password="first-word", token_policies="people,frozen")
+    server.write("sys/auth/userpass/tune", user_lockout_config={"lockout_threshold": 2})
+    cy = browse(server)
+    page = cy.submit(cy.get("/account", 401), "Sign in", username="cy", password="first-word")
+
+    def change(status, present, **more):
+        typed = {"password": present, "new_password": "next-word", "repeated_password": "next-word"} | more
+        text = cy.submit(page, "change-password", status, **typed).response.text
+        assert "-word" not in text
+        return text
+
+    def sign_in(status, password):
+        other = browse(server)
+        other.submit(other.get("/sign-in"), "Sign in", status, username="cy", password=password)
+
+    assert "differ" in change(400, "first-word", repeated_password="nxet-word")
+    assert "no such login" in change(404, "secret", user="userpass:bob")
+    for path in ("forge-account/password", "auth/userpass/users/cy/password"):
+        server.write("sys/policies/acl/frozen", policy=f'path "{path}" {{ capabilities = ["deny"] }}')
+        assert path in change(403, "first-word")
+    server.write("sys/policies/acl/frozen", policy='path "other" { capabilities = ["deny"] }')
+    tokens = server.mount.aspen("secrets", "list", "auth/token/accessors")
+    assert "is changed" in change(200, "first-word")
+    assert server.mount.aspen("secrets", "list", "auth/token/accessors") == tokens
+    sign_in(200, "next-word")
+    for present in ("first-word", "other-word", "next-word"):
+        assert "locked out" in change(400, present)
+    sign_in(401, "next-word")
+    trail = b"".join(path.read_bytes() for path in server.mount.state.glob("audit/**/*") if path.is_file())
+    assert all(text in trail for text in (b"account.change-password", b"wrong password", b"locked out"))
+    assert b"next-word" not in trail
+
+
+def test_pages_show_who_may_read_a_repository_and_that_it_is_a_mirror(server):
+    bob, aspen = browse(server), server.mount.aspen
+    bob.submit(bob.get("/sign-in"), "Sign in", username="bob", password="secret")
+    aspen("forge", "create", "shown/a", "--reader", "bob")
+    aspen("forge", "create", "shown/b", "--reader", "anonymous")
+    aspen("forge", "mirror", "shown/c", str(make(server.mount.base / "upstream", 1)), "--every", "0")
+    badge = "span[@class='badge'][@title]"
+    assert bob.get("/forge/shown").texts(badge) == ["Private", "Public", "Internal", "Mirror"]
+    assert bob.get("/forge/shown/c/-/issues").texts(badge) == ["Internal", "Mirror"]

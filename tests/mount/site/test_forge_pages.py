@@ -397,7 +397,7 @@ def test_an_issue_is_opened_discussed_labelled_found_and_closed(site: Site) -> N
     refused = bob.submit(bob.get(f"{issues}/new"), "Open issue", 400, body=f"**é** </textarea>{MARKUP}")
     assert "title" in alert(refused)
     page = bob.submit(refused, "Open issue", title=MARKUP)
-    assert page.text("#description//p") == f"é </textarea>{MARKUP}"
+    assert page.text("#description//p") == "é </textarea>\"'>&"
     ann.submit(ann.get(f"{issues}/new"), "Open issue", title="Another one", labels="idea")
     page = ann.submit(ann.get(f"{issues}/1"), "labels", labels="idea, old")
     page = ann.submit(ann.submit(page, "labels", labels=f"bug, {MARKUP}"), "assignees", assignees="ann")

@@ -148,6 +148,23 @@ class PasswordUsers:
         digest = hmac.digest(self._kept_key, f"{revision} {password}".encode(), "sha256")
         return b"" if await self.lockouts.is_locked(name) else digest
 
+    async def change_password(self, name: str, password: str, login: Callable[[], Awaitable[None]]) -> None:
+        """Sets a user's password after `login` has proved the present one, or raises the error of `login`.
+
+        Raises Conflict if the user was changed meanwhile, so that it never undoes an administrator's reset.
+        """
+        new, row = _password({"password": password}), f"user/{name}"
+        user, revision = await self._read(name)
+        if user is None:
+            raise errors.NotFound("this user was deleted")
+        await login()
+        salt = self._context.entropy.random_bytes(_SALT_BYTES)
+        user = replace(user, hashed=await self._context.login_work(partial(hash_password, new, salt)))
+        try:
+            await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
+        except errors.Conflict:
+            raise errors.Conflict("somebody else has just changed this user: try again") from None
+
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         name, _, below = request.path.removeprefix("users/").lower().partition("/")
         match request.operation:

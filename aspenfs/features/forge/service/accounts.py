@@ -1,4 +1,4 @@
-"""The methods with which people manage their account: name and address, SSH keys and tokens.
+"""The methods with which people manage their account: name and address, SSH keys, tokens and password.
 
 An account is an entity of secrets/. The manual is docs/forge/accounts.md.
 """
@@ -8,10 +8,12 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.decision import decide
 from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.identity.ssh_keys import TITLE_CHARS_MAX, read_key
+from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.router import Authorizer
+from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.access.core.unsealed import UnsealedCore
 from aspenfs.features.forge.core import scopes
@@ -20,7 +22,7 @@ from aspenfs.features.forge.service.requester import Requester, SelfServiceMetho
 from aspenfs.state_machine.levels import LOGINS
 
 PATH: Final = "forge-account"  # and one of `PARTS`
-PARTS: Final = ("profile", "keys", "tokens")
+PARTS: Final = ("profile", "keys", "tokens", "password")
 SCOPES: Final = ("read", "write", "checks")
 PATTERNS_MAX: Final = 20  # in the scope of one token
 _UPDATE: Final = SecretsOperation.UPDATE
@@ -110,6 +112,7 @@ async def show(requester: Requester, given: JSON) -> dict[str, Any]:
         "email": entity.email,
         "keys": [asdict(key) for key in entity.ssh_keys],
         "tokens": [_shown(one.token) for one in await tokens.of(account.ids)],
+        "password_logins": sorted(await _password_logins(account)),
         "default_ttl_s": min(limits.default_s, limits.max_s),
         "max_ttl_s": limits.max_s,
         "may_change": [part for part in PARTS if account.authorizer.may(_UPDATE, f"{PATH}/{part}")],
@@ -165,6 +168,43 @@ async def _revoke_token(requester: Requester, given: JSON) -> None:
     await account.secrets.personal_tokens.revoke(account.ids, check_line("name", given.get("name", "")))
 
 
+async def _password_logins(account: _Account) -> dict[str, PasswordUsers]:
+    """Returns the account's users of userpass, as MOUNT:NAME, each with its engine."""
+    mounts = account.secrets.mounts
+    return {
+        f"{mount.path.removeprefix('auth/')}:{alias.name.lower()}": users
+        for mount in list((await mounts.table()).values())
+        if (alias := account.entity.alias_in(mount.accessor))
+        and isinstance(users := mounts.engine(mount), PasswordUsers)
+        and await users.exists(alias.name)
+    }
+
+
+async def _change_password(requester: Requester, given: JSON) -> None:
+    account, secrets = await _open(requester, given, "password"), requester.service.secrets
+    if (users := (await _password_logins(account)).get(given["user"])) is None:
+        raise errors.NotFound("your account has no such login with a password")
+    mount, _, name = given["user"].rpartition(":")
+    path = f"auth/{mount}/users/{name}/password"
+    if not decide(account.authorizer.subject._replace(is_local=True), _UPDATE, path).is_allowed:
+        raise errors.NotPermitted(f"a policy denies you {path}: ask an administrator")
+    if given["new_password"] != given["repeated_password"]:
+        raise errors.InvalidArgument("the new password and its repetition differ")
+
+    async def log_in() -> None:
+        """Makes a real login, with its rate limit, lockout and audit record, and revokes its token."""
+        caller, data = CallerCredentials(remote=requester.credentials.remote), {"password": given["password"]}
+        auth = (await secrets.request(caller, _UPDATE, f"auth/{mount}/login/{name}", data)).auth
+        if auth and auth["accessor"]:  # a batch token is not stored
+            tokens = account.secrets.tokens
+            await secrets.revoke_own(await tokens.authenticate(auth["client_token"], caller.remote, is_use=False))
+
+    await users.change_password(name, given["new_password"], log_in)
+
+
+CHANGE_PASSWORD: Final = SelfServiceMethod(  # only the pages offer it
+    _change_password, "user password new_password repeated_password", "account.change-password"
+)
 METHODS: Final = audited_methods(
     {
         "account.show": SelfServiceMethod(show, "of"),

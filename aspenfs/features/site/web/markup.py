@@ -1,5 +1,5 @@
-"""Renders users' text as HTML: highlighted code, and Markdown, of whose raw HTML only files keep the
-harmless part.
+"""Renders users' text as HTML: highlighted code, and Markdown, of whose raw HTML only the harmless
+part is kept.
 
 Both can take unbounded time on unlucky input. Each page has a budget of CPU time for them; what exceeds it is
 shown as plain text. The budget uses a signal, so this code runs only in the main thread of a rendering
@@ -23,7 +23,7 @@ from markupsafe import Markup
 from pygments import lexers, token
 from pygments.util import ClassNotFound
 
-from aspenfs.features.site.web.sanitizer import ANCHOR, is_absolute, sanitized
+from aspenfs.features.site.web.sanitizer import ANCHOR, is_absolute, sanitized, with_other_tags_as_text
 
 BUDGET_S: Final = 2.0
 _GROWTH_MAX: Final = 20  # of Markdown as HTML: each use of a reference repeats its whole address
@@ -39,7 +39,7 @@ _CLASSES: Final = (
 _HIDDEN: Final = re.compile("[\0-\x08\x0b\r-\x1f\x7f\u200b\u2028-\u202e\u2066-\u2069\ufeff]")
 _SCHEME: Final = re.compile(r"([^/?#]*):")
 _TASKS: Final = {"[ ] ": "☐ ", "[x] ": "☑ ", "[X] ": "☑ "}
-_RAW_TAGS_MAX: Final = 10_000  # in a file, since parsing can take quadratic time; beyond it they are text
+_RAW_TAGS_MAX: Final = 10_000  # in a text, since parsing can take quadratic time; beyond it they are text
 _RAW_IMAGE: Final = re.compile(r"<img\b[^<>]*>", re.IGNORECASE)
 _RAW_ATTRIBUTE: Final = re.compile(r"""\s(src|alt)\s*=\s*("[^"]*"|'[^']*'|[^\s>]*)""", re.IGNORECASE)
 # An abbreviated id needs a digit and a letter, or numbers and words would become links.
@@ -193,7 +193,7 @@ def _fenced(code: str, language: str, _: str) -> str:
 @lru_cache(64)
 def _markdown(text: str, links: LinkBases) -> str | None:
     is_file = bool(links.source)  # in a comment, a new line is meant as one, and <T> as text
-    parser = _parser(not is_file, is_file and text.count("<") <= _RAW_TAGS_MAX)
+    parser = _parser(not is_file, text.count("<") <= _RAW_TAGS_MAX)
     blocks, headings = parser.parse(text), Counter[str]()
     for at, block in enumerate(blocks):
         if block.type == "heading_open":
@@ -203,7 +203,7 @@ def _markdown(text: str, links: LinkBases) -> str | None:
         if style := block.attrs.pop("style", ""):  # of a table's cell; the CSP allows no inline styles
             block.attrSet("class", str(style).removeprefix("text-align:"))
         if block.type == "html_block":
-            block.content = _RAW_IMAGE.sub(_own_image, block.content)
+            block.content = _raw(block.content, links)
         if block.children:
             first = block.children[0]
             if (
@@ -219,13 +219,26 @@ def _markdown(text: str, links: LinkBases) -> str | None:
         html = sanitized(
             html, *(partial(_resolve, root, links.source) for root in (links.pages, links.images))
         )
+    elif "<" in text and len(html) <= chars_max:
+        html = sanitized(html, str, str)
     return html if len(html) <= chars_max else None
 
 
-def _own_image(tag: re.Match[str]) -> str:
-    """Returns a raw <img> unchanged, or its alternative text if the picture is on another site."""
-    values = {name.lower(): unescape(value.strip("\"'")) for name, value in _RAW_ATTRIBUTE.findall(tag[0])}
-    return escape(values.get("alt", "")) if is_absolute(values.get("src", "")) else tag[0]
+def _raw(html: str, links: LinkBases) -> str:
+    """Prepares raw HTML for the sanitizer.
+
+    A picture on another site becomes its alternative text. In a comment that text links to it, since a
+    comment has no view of its source.
+    """
+
+    def own_image(tag: re.Match[str]) -> str:
+        found = {name.lower(): unescape(value.strip("\"'")) for name, value in _RAW_ATTRIBUTE.findall(tag[0])}
+        address, words = escape(found.get("src", "")), escape(found.get("alt", ""))
+        if not is_absolute(found.get("src", "")):
+            return tag[0]
+        return words if links.source else f'<a href="{address}">{words or address}</a>'
+
+    return _RAW_IMAGE.sub(own_image, html if links.source else with_other_tags_as_text(html))
 
 
 def _linked(inlines: Sequence[Token], links: LinkBases) -> Iterator[Token]:
@@ -238,7 +251,7 @@ def _linked(inlines: Sequence[Token], links: LinkBases) -> Iterator[Token]:
         if one.type == "html_inline":
             if edge := re.match(r"<(/?)a[\s>]", one.content, re.IGNORECASE):
                 depth = 0 if edge[1] else 1
-            one.content = _RAW_IMAGE.sub(_own_image, one.content)
+            one.content = _raw(one.content, links)
         if one.type == "image":
             address = str(one.attrs["src"])
             if is_absolute(address):  # loading it would report each reader to that site

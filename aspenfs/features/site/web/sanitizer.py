@@ -1,4 +1,4 @@
-"""Reduces the HTML of a Markdown file to its harmless part, with nh3. This runs in a rendering process."""
+"""Reduces the HTML of a Markdown text to its harmless part, with nh3. This runs in a rendering process."""
 
 import re
 import signal
@@ -28,6 +28,12 @@ _ATTRIBUTES: Final = {
 _ALIGNMENTS: Final = {"left", "center", "right"}
 _CLASSES: Final = {"span": set("cfknst"), "td": _ALIGNMENTS, "th": _ALIGNMENTS}  # what `markup.py` writes
 _SCHEME: Final = re.compile(r"[^/?#]*:")
+_OTHER_TAG: Final = re.compile(rf"<(?!!--|/?(?:{'|'.join(sorted(_TAGS))})[\s/>])")
+
+
+def with_other_tags_as_text(html: str) -> str:
+    """Escapes the tags that `sanitized` would drop, and those in capitals, so that List<S> stays readable."""
+    return _OTHER_TAG.sub("&lt;", html)
 
 
 def is_absolute(address: str) -> bool:

@@ -57,7 +57,7 @@ def test_markdown_is_fitted_to_the_site(text: str, html: str) -> None:
     assert html in rendered(text)
 
 
-def test_only_the_harmless_part_of_a_files_html_is_kept_and_that_of_a_comment_is_text() -> None:
+def test_only_the_harmless_part_of_html_is_kept() -> None:
     text = (
         '</article><div class="notice" style="color:red" onclick=x id=main><style>*{}</style>'
         '<form action=/x><button>b</button></form><iframe src=/x></iframe><a href="java&#9;script:x">c</a>'
@@ -67,16 +67,32 @@ def test_only_the_harmless_part_of_a_files_html_is_kept_and_that_of_a_comment_is
         re.sub('&gt;|>(?=")', "", rendered(text))
         == '<div id="text-main">b<a rel="nofollow">c</a><img alt=""></div>'
     )
-    assert "<" not in markdown(text, CpuBudget(60)).removeprefix("<p>").removesuffix("</p>\n")
+    tags = " ".join(re.findall("<[^>]*>", markdown(text, CpuBudget(60))))
+    assert tags.startswith('<div id="text-main"> <a rel="nofollow">')
+    assert not re.search("article|style|form|frame|script|src|base|svg|onclick", tags)
     assert "<div>" not in rendered("<div>" * 10_001)
 
 
+@pytest.mark.parametrize(
+    ("text", "html"),
+    [
+        ("<details><summary>a</summary>\n\n*b*<!-- c -->", "</summary>\n<p><em>b</em></p>\n</details>"),
+        ("Vec<String>, List<S>\n<kbd>q</kbd>", "Vec&lt;String&gt;, List&lt;S&gt;<br>\n<kbd>q</kbd>"),
+        ('<img alt=x src="https://example.org/b">', '<a href="https://example.org/b" rel="nofollow">x</a>'),
+        ('<img alt=x src="javascript:x">', '<a rel="nofollow">x</a>'),
+        ("<b>#1</b>", '<b><a href="/issues/1"'),
+    ],
+)
+def test_a_comment_keeps_harmless_html_and_shows_other_tags_as_text(text: str, html: str) -> None:
+    assert html in markdown(text, CpuBudget(60), numbers="/issues/")
+
+
 def test_commit_ids_and_numbers_become_links_but_not_words_and_other_ids() -> None:
-    text = f"<b> #7 (1a2b3c4) `5d6e7f80`, {'a1' * 20}. 1234567 defaced 123e4567-e89b x/1a2b3c4 {'a1' * 32}"
+    text = f"<T> #7 (1a2b3c4) `5d6e7f80`, {'a1' * 20}. 1234567 defaced 123e4567-e89b x/1a2b3c4 {'a1' * 32}"
     for render in (markdown, linked):
         html = render(text, CpuBudget(60), numbers="i/", commits="c/")
         assert re.findall('href="(.*?)"', html) == ["i/7", "c/1a2b3c4", "c/5d6e7f80", f"c/{'a1' * 20}"]
-        assert "&lt;b&gt;" in html
+        assert "&lt;T&gt;" in html
 
 
 @pytest.mark.parametrize("name", ["a.py", "a.c", "a.html", "a.md", "a.robot", "a.sh-session", "a"])

@@ -1,4 +1,4 @@
-"""The page /account, with its forms for name and address, SSH keys and tokens."""
+"""The page /account, with its forms for name and address, SSH keys, tokens and password."""
 
 import re
 from typing import Any, Final
@@ -27,6 +27,7 @@ _FORMS: Final = {  # the action, with its place on the page and its fields
     "remove-key": ("keys", ("key",)),
     "create-token": ("tokens", ("name", "ttl")),
     "revoke-token": ("tokens", ("name",)),
+    "change-password": ("password", ("user", "password", "new_password", "repeated_password")),
 }
 _TTLS_S: Final = tuple(days * 86_400 for days in (1, 7, 30, 90, 365))
 
@@ -59,6 +60,9 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
     if action == "create-token":
         given[form.get("scope", "")] = words_in(form.get("repositories", ""))
     try:
+        if action == "change-password":
+            await accounts.CHANGE_PASSWORD(requester, given)
+            return redirect("/account?changed=password")
         result = await accounts.METHODS[f"account.{action}"](requester, given)
     except REFUSALS as error:
         return (await _page(requester)).refused(error)

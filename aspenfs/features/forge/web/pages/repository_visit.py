@@ -7,10 +7,13 @@ from urllib.parse import quote
 
 from aspenfs.features.forge.core.history import Commit, GitHistory
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, REF_BYTES_MAX, TAGS
+from aspenfs.features.forge.core.policy import ROLES
+from aspenfs.features.forge.core.ports import ANONYMOUS
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import KINDS, OPEN
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges
+from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.site.api import Visit, WebPage
 
@@ -94,6 +97,7 @@ class RepositoryVisit:
             "ssh_url": f"{ssh.clone_prefix}{settings.name}.git" if ssh and ssh.clone_prefix else "",
             "repository": settings.name,
             "description": settings.description,
+            "badges": badges(self.repository),
             "base": self.base,
             "current": tab,
             "default_branch": self.default_ref.removeprefix(HEADS),
@@ -104,6 +108,20 @@ class RepositoryVisit:
             "may_triage": may_comment and settings.may_write(visitor.who),
         }
         return WebPage(template, shared | values)
+
+
+def badges(repository: Repository) -> dict[str, str]:
+    """Returns the words beside a repository's name, each with its explanation."""
+    settings, mirror = repository.settings, mirrors.find(repository)
+    if ANONYMOUS in settings.readers:
+        found = {"Public": "Anybody may read it, without signing in."}
+    elif any("*" in getattr(settings, role) for role in ROLES):
+        found = {"Internal": "Every user of the hosts may read it, and every token whose policies allow that."}
+    else:
+        found = {"Private": "Only people with a role in it may read it."}
+    if mirror and not mirror.push:
+        found["Mirror"] = "Its branches and tags follow another repository: push there."
+    return found
 
 
 def summary(commit: Commit) -> dict[str, Any]:

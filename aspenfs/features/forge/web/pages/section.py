@@ -27,7 +27,7 @@ from aspenfs.features.forge.web.pages import (
     settings,
     waiting,
 )
-from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
+from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, badges
 from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage, no_page
 
 _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Response]]]] = {
@@ -114,7 +114,7 @@ async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: s
                 is_known, description = True, repository.settings.description
                 text = f"{name} {description}".casefold()
                 if all(word in text for word in words):
-                    found.append((name, description))
+                    found.append((name, description, badges(repository)))
         if len(found) > page * ROWS:
             break
         await trio.lowlevel.checkpoint()
