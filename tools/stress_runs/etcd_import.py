@@ -72,6 +72,8 @@ def _copies(mount: Mount, count: int) -> Iterator[str]:
         yield "the keys here are not those of etcd"
     if (named := {note["key"].encode() for note in first["notes"]}) != {*beyond, b"leased"}:
         yield f"other keys are named than those that were left out: {named}"
+    if first["compared"] != {"keys": len(keys | odd) + len(named), "equal": len(keys | odd)}:
+        yield f"the comparison counts {first['compared']}"
     if second["unchanged"] != len(keys | odd) or second["imported"] or second["replaced"]:
         yield "the second import writes something"
 

@@ -25,6 +25,7 @@ APP = "/repos/ann/app"
 ISSUES = 12
 FORKED, MERGED, CLOSED, OPEN = range(ISSUES + 1, ISSUES + 5)
 LARGE = "large " * 200_000
+ONLY_IN_FORK = "an LFS object that only the fork has"
 LINES = [f"line {number}\n" for number in range(1, 31)]
 
 
@@ -67,6 +68,9 @@ def fill(gitea, work):
     resolved = {"action": "Resolve", "origin": "timeline", "comment_id": min(one["id"] for one in first)}
     gitea.browser().post(f"/ann/app/pulls/{FORKED}", "/ann/app/issues/resolve_conversation", **resolved)
     git(work, "checkout", "-q", "forked")
+    git(work, "lfs", "track", "*.bin")
+    (work / "fork.bin").write_text(ONLY_IN_FORK)
+    git(work, "add", ".")
     git(work, "commit", "-q", "--amend", "-m", "Amended")
     gitea.push(work, "bob/app", "+forked", user="bob")
     for _ in range(4):
@@ -82,6 +86,9 @@ def fill(gitea, work):
     git(work, "lfs", "track", "*.bin")
     commit(work, "a.bin", LARGE)
     gitea.push(work, "ann/app", "large")
+    api("PATCH", f"{APP}/pulls/{OPEN}", title="WIP: open")
+    api("POST", f"{APP}/pulls/{OPEN}/requested_reviewers", reviewers=["bob"])
+    api("POST", f"{APP}/tag_protections", name_pattern="r*", whitelist_usernames=["ann"])
     api("POST", f"{APP}/releases", tag_name="v1")
     api("POST", f"{APP}/milestones", title="Soon")
     api("POST", f"{APP}/wiki/new", title="Home", content_base64="SGk=")
@@ -137,7 +144,7 @@ def run(arguments):
         assert wait_for((path.with_suffix("") / "issues/2").exists, 120)
         os.killpg(first.pid, signal.SIGKILL)
     said = imported()
-    for what in ("attachments", "releases", "milestones", "wiki pages"):
+    for what in ("attachments", "releases", "milestones", "wiki pages", "tag protections"):
         assert f"not imported: {what} (1)" in said
     assert not (found := [*differences(gitea, aspen, range(2, OPEN + 1))]), found
     long, forked = aspen("issue", "show", "app", "1"), aspen("patch", "show", "app", str(FORKED))
@@ -153,6 +160,9 @@ def run(arguments):
     assert aspen("patch", "show", "app", str(OPEN))["source"] == "open"
     assert (len(forked["revisions"]), forked["reviews"]) == (2, [])
     assert (path.with_suffix("") / "branches/large/a.bin").read_text() == LARGE
+    assert ONLY_IN_FORK in [one.read_text() for one in path.glob("lfs/objects/*/*/*")]
+    assert f"issues ({ISSUES} of {ISSUES}), pull requests (4 of 4), comments (11 of 11)" in said
+    assert "field" not in said
     assert f"imported: unchanged ({OPEN})\n" in imported()
 
     assert aspen("issue", "create", "app", "Ours")["number"] == OPEN + 1

@@ -46,11 +46,13 @@ def _findings() -> Iterator[str]:
             for more in (["--dry-run"], [], [])
         )
         print(json.dumps(first, indent=1))
-        kinds = first.keys() - {"dry_run", "notes", "left_behind"}
+        kinds = first.keys() - {"dry_run", "notes", "left_behind", "compared"}
         yield from (str(note) for note in first["notes"] if note["outcome"] != "left out")
         yield from (
             f"--dry-run counts other {kind}: {dry[kind]}" for kind in kinds if dry[kind] != first[kind]
         )
+        if "listing_visibility" not in str(first["left_behind"]):
+            yield "a setting that is not imported is not named"
         if any(second[kind].keys() - {"unchanged", "left out"} for kind in kinds):
             yield f"the second import changes something: {second}"
         mount.aspen("secrets", "write", "auth/people/users/ann/password", "password=-", stdin=b"secret")
@@ -92,8 +94,7 @@ def _fill(vault: servers.Server, root: str) -> None:
 
     write("sys/auth/ci", type="jwt", config={"default_lease_ttl": "10m", "max_lease_ttl": "1h"})
     write("sys/auth/people", type="userpass")
-    write("sys/auth/people/tune", user_lockout_config={"lockout_threshold": "3"})
-    write("sys/auth/cert", type="cert")
+    write("sys/auth/people/tune", user_lockout_config={"lockout_threshold": "3"}, listing_visibility="unauth")
     ci, people = (vault.ask("GET", f"sys/auth/{name}", root)["data"]["accessor"] for name in ("ci", "people"))
     key = ISSUER.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     write("auth/ci/config", jwt_validation_pubkeys=[key], jwt_supported_algs=["EdDSA"])
@@ -118,6 +119,10 @@ def _fill(vault: servers.Server, root: str) -> None:
         write(f"sys/policies/acl/{name}", policy=f'path "old/{{{{{template}}}}}" {{capabilities = ["read"]}}')
     for name in ("ann", "staff", "other"):
         write(f"old/{name}", value=name)
+    write("secret/data/app", data={"password": "p"})
+    write("transit/keys/app", exportable=True)
+    write("transit/keys/app/rotate")
+    write("transit/keys/app/config", min_decryption_version=2)
     write("ssh/config/ca", key_type="ed25519")
     users = {"allowed_users": f"{{{{{templates['own']}}}}}", "allowed_users_template": True}
     write("ssh/roles/dev", key_type="ca", allow_user_certificates=True, ttl="1h", **users)

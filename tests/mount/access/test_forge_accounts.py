@@ -193,9 +193,9 @@ def test_a_new_password_needs_the_present_one_and_guesses_lock_the_login(server)
     cy = browse(server)
     page = cy.submit(cy.get("/account", 401), "Sign in", username="cy", password="first-word")
 
-    def change(status, present, **more):
+    def change(status, present, user="userpass:cy", **more):
         typed = {"password": present, "new_password": "next-word", "repeated_password": "next-word"} | more
-        text = cy.submit(page, "change-password", status, **typed).response.text
+        text = cy.submit(page, "change-password", status, user=user, **typed).response.text
         assert "-word" not in text
         return text
 

@@ -44,7 +44,7 @@ class FakeGitea(ThreadingHTTPServer):
         self.root, self.url = root, f"http://127.0.0.1:{self.server_port}/ann/app"
         about = {"id": 7, "created_at": at(0), "private": True, "owner": {}, "description": "An\napp"}
         self.answers = {"": about | {"has_issues": True, "has_pull_requests": True}}
-        self.faults, self.asked = {}, []
+        self.faults, self.asked, self.needs_sign_in = {}, [], True
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def __exit__(self, *_):
@@ -69,7 +69,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send({"max_response_items": PAGE})
         elif secret and path.startswith("/ann/app.git/"):
             self._git(path, query)
-        elif not secret or key not in server.answers:
+        elif (server.needs_sign_in and not secret) or key not in server.answers:
             self._send({"message": "not found"}, 404)
         elif isinstance(found := server.answers[key], list) and "page" in query:
             start = (int(dict(parse_qsl(query))["page"]) - 1) * PAGE

@@ -31,7 +31,7 @@ _ADMINISTRATION: Final = re.compile(
 )
 _READING: Final = re.compile(
     r".+\.(check|dead|diff|dry_run|fsck|get|history|line|list|mountpoint|show|status)"
-    r"|forge\.import_(entries|item|refs)"  # the steps between `import_begin` and `import_finish`
+    r"|forge\.import_(entries|item|refs|stored)"  # the steps after `import_begin`
 )
 _READING_WITHOUT: Final = {"policy": "text", "keep": "retention_ms", "schedule": "schedule"}
 _FOLDERS: Final = {"forge": "forge", "tracker": "forge", "topic": "topics", "export": "exports"}

@@ -5,9 +5,12 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
+
+import click
 
 from aspenfs import errors
 from aspenfs.console.output import Failure
@@ -16,10 +19,16 @@ from aspenfs.features.forge.core.lfs import copying, pointers
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 
 
-def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) -> list[str]:
+def copy_objects(
+    path: str,
+    source: str,
+    environment: Mapping[str, str] = {},
+    forks: Iterable[tuple[str, Mapping[str, str]]] = (),
+) -> list[str]:
     """Copies from `source` the objects that the bare repository at `path` has pointers to and lacks.
 
-    Returns a note if some are still missing. `environment` has more variables for git.
+    Returns a note if some are still missing. `environment` has more variables for git. `forks` are further
+    sources with their variables; it is iterated only while objects are missing.
     """
 
     def git(directory: str, *arguments: str, stdin: bytes = b"") -> bytes:
@@ -30,6 +39,18 @@ def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) ->
     def lacking(wanted: Sequence[Pointer]) -> list[Pointer]:
         return [one for one in wanted if not _is_object(Path(path), one)]
 
+    def copy(address: str, variables: Mapping[str, str]) -> None:
+        for group in copying.groups(wanted):
+            with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
+                git(scratch, "init", "--quiet", "--bare", "--template=")
+                git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
+                fetch = ["git", "--git-dir", scratch, *copying.options(address), *copying.FETCH]
+                shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway
+                subprocess.run(fetch, cwd=scratch, env=git_variables(variables), stdout=shown, check=False)
+                for pointer in group:
+                    if _is_object(Path(scratch), pointer):
+                        _store(Path(scratch), Path(path), pointer)
+
     cat = path, "--git-dir=.", "cat-file"
     blobs = pointers.candidates(git(*cat, *pointers.LIST_BLOBS, "--batch-all-objects", "--unordered"))
     wanted = lacking(sorted(set(pointers.pointers_in(git(*cat, "--batch", stdin=b"".join(blobs))))))
@@ -37,16 +58,12 @@ def copy_objects(path: str, source: str, environment: Mapping[str, str] = {}) ->
     try:
         if wanted and subprocess.run(["git", "lfs", "version"], capture_output=True, check=False).returncode:
             raise errors.NotSupported(copying.NO_PROGRAM)
-        for group in copying.groups(wanted):
-            with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
-                git(scratch, "init", "--quiet", "--bare", "--template=")
-                git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
-                fetch = ["git", "--git-dir", scratch, *copying.options(source), *copying.FETCH]
-                shown = 2 if os.isatty(2) else subprocess.DEVNULL  # its progress; errors go to stderr anyway
-                subprocess.run(fetch, cwd=scratch, env=git_variables(environment), stdout=shown, check=False)
-                for pointer in group:
-                    if _is_object(Path(scratch), pointer):
-                        _store(Path(scratch), Path(path), pointer)
+        for address, variables in chain([(source, environment)], forks):
+            if address != source:
+                click.echo(f"looking for the other LFS objects in {address}", err=True)
+            copy(address, variables)
+            if not (wanted := lacking(wanted)):
+                break
     except errors.NotSupported as error:
         cause = str(error)
     except OSError as error:

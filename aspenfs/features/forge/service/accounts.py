@@ -197,7 +197,9 @@ async def _change_password(requester: Requester, given: JSON) -> None:
         auth = (await secrets.request(caller, _UPDATE, f"auth/{mount}/login/{name}", data)).auth
         if auth and auth["accessor"]:  # a batch token is not stored
             tokens = account.secrets.tokens
-            await secrets.revoke_own(await tokens.authenticate(auth["client_token"], caller.remote, is_use=False))
+            await secrets.revoke_own(
+                await tokens.authenticate(auth["client_token"], caller.remote, is_use=False)
+            )
 
     await users.change_password(name, given["new_password"], log_in)
 

@@ -7,7 +7,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from aspenfs import errors
 from aspenfs.control.command import Call, Command
+from aspenfs.features.forge.core.names import HEADS
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.tracker.importer import Importer, SourceEntry, SourceItem
 from aspenfs.features.forge.service.context import ForgeService
 
@@ -46,9 +49,40 @@ async def _finish(importer: Importer, call: Call) -> dict[str, Any]:
     return {}
 
 
+async def _stored(importer: Importer, call: Call) -> dict[str, Any]:
+    return {"counts": [importer.count_stored(number, keys) for number, keys in call.params["items"]]}
+
+
+async def _settings(service: ForgeService, importer: Importer, call: Call) -> dict[str, Any]:
+    repository, given = importer.repository, call.params
+
+    def local(name: str) -> str:
+        if name == "branch":
+            return (
+                (repository.refs.get(b"HEAD") or b"").removeprefix(SYMBOLIC + HEADS).decode(errors="replace")
+            )
+        return " ".join(repository.settings.readers) if name == "readers" else repository.settings.description
+
+    async def change(name: str) -> None:
+        if name == "readers" and given[name]:  # an import closes a repository, and never opens one
+            return
+        try:
+            await service.forge.change(given["name"], service.people.who(call.uid), **{name: given[name]})
+        except (errors.NotPermitted, errors.InvalidArgument) as error:
+            importer.notes.append(f"the new {name} of the repository: {error}")
+        else:
+            followed.append(name)
+
+    followed: list[str] = []
+    for name in sorted(given.keys() & {"readers", "description", "branch"}):
+        value = " ".join(given[name]) if name == "readers" else given[name]
+        await importer.import_setting(name, value, partial(local, name), partial(change, name))
+    return {"followed": followed}
+
+
 _Method = Callable[[Importer, Call], Awaitable[dict[str, Any]]]
 _METHODS: Final[Mapping[str, _Method]] = {
-    "begin": _begin, "refs": _refs, "item": _item, "entries": _entries, "finish": _finish,
+    "begin": _begin, "refs": _refs, "item": _item, "entries": _entries, "finish": _finish, "stored": _stored,
 }  # fmt: skip
 
 
@@ -63,4 +97,5 @@ def import_commands(service: ForgeService) -> Mapping[str, Command]:
         await forge.store.committed(forge.store.revision)
         return result | {"notes": importer.notes, "changed": importer.changed}
 
-    return {f"forge.import_{name}": Command(partial(handle, method)) for name, method in _METHODS.items()}
+    methods = {**_METHODS, "settings": partial(_settings, service)}
+    return {f"forge.import_{name}": Command(partial(handle, method)) for name, method in methods.items()}

@@ -165,7 +165,9 @@ class Site:
         visit.query = read_fields(visit.request.scope["query_string"])
 
     async def _render(self, visit: Visit, page: WebPage) -> Response:
-        typed = {name: text for name, text in visit.form.items() if name != "token" and "password" not in name}
+        typed = {
+            name: text for name, text in visit.form.items() if name != "token" and "password" not in name
+        }
         values = {
             "menu": self._menu,
             "section": visit.path.partition(b"/")[0].decode(errors="replace"),

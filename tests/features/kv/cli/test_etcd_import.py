@@ -144,6 +144,30 @@ def test_a_key_that_is_written_here_meanwhile_stays(shell, etcd, monkeypatch):
     assert stored(shell) == {b"a": b"1", b"b": b"rival"}
 
 
+def test_the_copy_is_read_back_and_what_stays_behind_is_named(shell, etcd, monkeypatch):
+    def rival_last(client, *arguments):
+        answer = txn(client, *arguments)
+        txn(client, [], [{"op": "put", "key": b"b", "value": b"rival"}])
+        etcd.history.append({})
+        return answer
+
+    txn = ControlClient.txn
+    monkeypatch.setattr(ControlClient, "txn", rival_last)
+    etcd.history.append({b"a": b"1", b"b": b"2"})
+    etcd.leased, etcd.password = {b"a"}, "secret"
+    options = "--leased=permanent", "--user=ann", "--password-file=-"
+    said = shell("kv", "import", etcd.address, *options, stdin=b"secret", code=1).output
+    for text in ("differs  b", "1 of 2 keys are equal", "leases of keys (1)", "revision 3 now", "can read"):
+        assert text in said
+
+
+def test_a_listing_that_is_shorter_than_its_count_is_refused(shell, etcd):
+    etcd.history.append(MANY)
+    etcd.answer = lambda *request: Etcd.answer(etcd, *request) | {"more": False}
+    assert "counts 300 keys and has sent 16" in shell("kv", "import", etcd.address, code=1).stderr
+    assert not stored(shell)
+
+
 def test_an_answer_that_is_too_large_is_requested_in_smaller_pages(shell, etcd, monkeypatch):
     monkeypatch.setattr(source, "_LIMITS", source._LIMITS._replace(answer_bytes_max=4_000))
     etcd.history.append(MANY)

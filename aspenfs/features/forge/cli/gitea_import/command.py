@@ -1,4 +1,4 @@
-"""Runs an import from Gitea or Forgejo: the lists, the git objects, the refs, then each item in turn.
+"""Runs an import from Gitea or Forgejo: the lists, the git objects, the refs, each item, a comparison.
 
 It deletes nothing when it fails, because the same command continues it.
 """
@@ -21,29 +21,31 @@ from aspenfs.console.output import Failure, escape_bytes, failures
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.forge.cli.forge import LONG_S, path_of
 from aspenfs.features.forge.cli.git import run_git
-from aspenfs.features.forge.cli.gitea_import.conversion import Converter, Json, commit_id, line, time_ns
+from aspenfs.features.forge.cli.gitea_import.comparison import Comparison
+from aspenfs.features.forge.cli.gitea_import.conversion import (
+    Converter,
+    Json,
+    comment_key,
+    commit_id,
+    line,
+    time_ns,
+)
+from aspenfs.features.forge.cli.gitea_import.losses import Losses, numbered
 from aspenfs.features.forge.cli.gitea_import.source import Refused, Source
 from aspenfs.features.forge.cli.lfs import copy_objects
 from aspenfs.features.forge.core import remotes
 from aspenfs.features.forge.core.names import HEADS
-from aspenfs.features.forge.core.policy import DESCRIPTION_CHARS_MAX
+from aspenfs.features.forge.core.policy import DESCRIPTION_CHARS_MAX, ROLES
+from aspenfs.features.forge.core.ports import ANONYMOUS
 from aspenfs.features.forge.core.tracker import items
 from aspenfs.features.forge.core.tracker.importer import VERSIONS_MAX, SourceEntry, SourceItem
 from aspenfs.features.forge.core.validation import check_label
 
 _BATCH: Final = 25  # refs or entries in one request; an entry has up to 64 KiB
 _PULL_HEAD: Final = re.compile(rb"^([0-9a-f]{40})\trefs/pull/(\d+)/head$", re.MULTILINE)
-_COUNTED: Final = {
-    "releases": ("/releases", "; their tags are imported"),
-    "milestones": ("/milestones", ""),
-    "wiki pages": ("/wiki/pages", "; the wiki is a repository of its own, whose address ends in .wiki.git"),
-    "branch protections": ("/branch_protections", "; `aspen forge policy` sets rules"),
-    "webhooks": ("/hooks", ""),
-}
-_NEVER: Final = (
-    "access rights, reactions, projects, packages, results of checks, requests for review, unused labels, "
-    "files attached to reviews, and the history of titles, labels and assignees, if there are any"
-)
+_REQUEST: Final = "REQUEST_REVIEW"  # the state of a review that somebody was asked for
+_EDITION: Final = 2  # in each stamp: raise it when more of an item is imported, so that all are read again
+_SETTINGS: Final = {"branch": "default branch", "description": "description", "readers": "visibility"}
 
 
 def run(
@@ -71,6 +73,11 @@ def run(
         finally:
             for text in job.report():
                 click.echo(escape_bytes(text.encode(errors="replace")), err=True)
+    if job.comparison.missing:
+        raise Failure(
+            f"{name} lacks the parts that are named as missing",
+            advice="keep the source; the same command continues",
+        )
     click.echo(job.path)
 
 
@@ -101,21 +108,21 @@ class _Import:
         self._refs: Mapping[bytes, bytes] = {}
         self._heads: Mapping[int, str] = {}  # of the pull requests
         self._commits: set[bytes] = set()  # whose histories are whole here
+        self._settings: dict[str, Any] = {}  # the source's, as those of `create`
+        self._unfinished: set[int] = set()  # items with a loss that only reading them again reports again
+        self._losses, self.comparison, self._summary = Losses(), Comparison(), ""
 
     def run(self, options: Mapping[str, Any], *, existing: bool) -> None:
         source, progress = self._source, self._progress
         with progress:
             about = source.get()
             issues, comments = self._lists(about)
-        listed = run_git(
-            "/", "ls-remote", "--symref", "--", source.address, environment=source.git_environment
-        )
-        if listed is None:
-            raise Failure(f"git could not fetch {source.address}", advice="repeat the command; it continues")
+        listed = self._list_refs(source.address)
         theirs = remotes.read_listing(listed)
         self._refs = theirs.refs
         self._heads = {int(number): commit.decode() for commit, number in _PULL_HEAD.findall(listed)}
         stamps = self._begin(about, options, theirs.head, max(issues, default=0), existing=existing)
+        self._import_settings("readers", "description")  # before anything new can be read
         click.echo("fetching the history", err=True)
         ids = sorted({*map(bytes.decode, theirs.refs.values()), *self._heads.values()})
         if ids and not self._fetch(ids, quiet=False):
@@ -130,11 +137,14 @@ class _Import:
                 progress.say("importing issues and pull requests", done, len(issues), f"{done}/{len(issues)}")
                 self._import_item(issue, comments[number], stamps.get(number))
             self._import_refs(only_new=False)
+        self._import_settings("branch")
+        if gone := stamps.keys() - issues.keys():
+            self._changes[f"these items stay here, but Gitea no longer lists them: {numbered(gone)}"] = None
         # A repetition skips the reviews of unchanged items, and so does not see everybody.
         if not stamps and (unseen := sorted(self._converter.people.keys() - self._converter.seen)):
             self._changes[f"--user matches nobody for {', '.join(unseen)}"] = None
         known = self._count_lfs_objects()
-        self._notes += copy_objects(self.path, source.address, source.git_environment)
+        self._notes += copy_objects(self.path, source.address, source.git_environment, source.forks())
         self._counts["LFS objects"] = max(0, self._count_lfs_objects() - known)
         if (
             about.get("original_url")
@@ -144,14 +154,18 @@ class _Import:
             self._notes.append(
                 "the authors of what Gitea has migrated from another forge; its API shows who migrated"
             )
-        self._notes += self._left_behind(listed, chain(issues.values(), *comments.values()))
+        self._compare(about, issues, comments)
+        self._notes += self._left_behind(about, listed, chain(issues.values(), *comments.values()))
 
     def report(self) -> Iterator[str]:
         """Yields the lines that say what was done and what was not, also after a failure."""
         if counts := ", ".join(f"{what} ({count})" for what, count in self._counts.items() if count):
             yield f"imported: {counts}"
-        yield from (f"note: {text}" for text in self._changes)
+        yield from (f"note: {text}" for text in (*self._changes, *self.comparison.notes))
         yield from (f"not imported: {text}" for text in dict.fromkeys(self._notes))
+        yield from (f"missing: {text}" for text in self.comparison.missing)
+        if self._summary:
+            yield f"compared: {self._summary}"
 
     def _call(self, method: str, **params: Any) -> ControlResponse:
         answer = self._client.call(f"forge.import_{method}", name=self._name, **params)
@@ -159,6 +173,14 @@ class _Import:
         return answer
 
     # --- the repository ---
+
+    def _list_refs(self, address: str) -> bytes:
+        listed = run_git(
+            "/", "ls-remote", "--symref", "--", address, environment=self._source.git_environment
+        )
+        if listed is None:
+            raise Failure(f"git could not fetch {address}", advice="repeat the command; it continues")
+        return listed
 
     def _count_lfs_objects(self) -> int:
         return int(self._client.call("forge.show", name=self._name).result["lfs_objects"])
@@ -184,12 +206,13 @@ class _Import:
         self, about: Json, options: Mapping[str, Any], head: bytes | None, last_number: int, *, existing: bool
     ) -> dict[int, bytes]:
         """Creates the repository if it is missing. Returns the stamps of the items that it has imported."""
-        defaults: dict[str, Any] = {"description": line(about.get("description"), DESCRIPTION_CHARS_MAX)}
+        defaults, is_hidden = self._settings, not self._source.is_public(about)
+        defaults["description"] = line(about.get("description"), DESCRIPTION_CHARS_MAX)
+        defaults["readers"] = [] if is_hidden else ["*"]
         if head is not None:
             defaults["branch"] = head.removeprefix(HEADS).decode(errors="replace")
-        is_hidden = about["private"] or about["owner"].get("visibility", "public") != "public"
-        if is_hidden:
-            defaults["readers"] = []
+        if len(about.get("description") or "") > DESCRIPTION_CHARS_MAX:
+            self._notes.append(f"the description beyond {DESCRIPTION_CHARS_MAX} characters")
         try:
             self._client.call("forge.create", name=self._name, **defaults | dict(options))
             is_new = True
@@ -254,16 +277,60 @@ class _Import:
             answer = self._call("refs", refs=refs[start : start + _BATCH], only_new=only_new)
             self._counts["refs"] += answer.result["changed"]
 
-    def _left_behind(self, listed: bytes, texts: Iterable[Json]) -> Iterator[str]:
+    def _left_behind(self, about: Json, listed: bytes, texts: Iterable[Json]) -> Iterator[str]:
         for pattern, count in sorted(remotes.count_other_refs(listed).items()):
             if pattern != b"refs/pull/*":
                 yield f"the refs {escape_bytes(pattern)} ({count})"
         if attached := sum(len(one.get("assets") or ()) for one in texts):
             yield f"attachments ({attached}); keep the source until you have saved them"
-        for what, (path, advice) in _COUNTED.items():
-            if count := self._source.count(path, state="all"):
-                yield f"{what} ({count}){advice}"
-        yield _NEVER
+        yield from self._losses.lines(self._source, about)
+
+    def _import_settings(self, *names: str) -> None:
+        theirs = {name: self._settings[name] for name in names if name in self._settings}
+        for name in self._call("settings", **theirs).result["followed"]:
+            self._changes[f"the {_SETTINGS[name]} has followed a change in Gitea"] = None
+
+    # --- the comparison ---
+
+    def _compare(
+        self, about: Json, issues: Mapping[int, Json], comments: Mapping[int, Sequence[Json]]
+    ) -> None:
+        source, found, numbers = self._source, self.comparison, sorted(issues)
+        theirs = remotes.read_listing(self._list_refs(source.address)).refs
+        found.refs(remotes.read_listing(self._list_refs(self.path)).refs, theirs)
+        found.lists(source, (about, source.get()), issues)
+        for start in range(0, len(numbers), _BATCH):
+            batch = [
+                (number, [comment_key(one) for one in comments[number] if one.get("body")])
+                for number in numbers[start : start + _BATCH]
+            ]
+            counts = self._call("stored", items=batch).result["counts"]
+            for (number, keys), stored in zip(batch, counts, strict=True):
+                listed, is_named = len(comments[number]), number in self._unfinished
+                found.item(issues[number], listed, len(keys), stored, is_named=is_named)
+        times = {number: one["updated_at"] for number, one in issues.items()}
+        recent = (
+            source.listing("/issues", state="all", since=max(times.values(), key=time_ns)) if times else ()
+        )
+        if late := [one["number"] for one, _ in recent if one["updated_at"] != times.get(one["number"])]:
+            self._notes.append(f"what has changed in {numbered(late)} during the import; repeat the command")
+        self._summary = f"{found.counts()}; {self._compare_settings()}"
+
+    def _compare_settings(self) -> str:
+        """Notes the settings that differ. Returns who may read on either side."""
+        ours, theirs = self._client.call("forge.show", name=self._name).result, self._settings
+        self._notes += (
+            f"the {_SETTINGS[name]} {theirs[name]!r}: it is {ours[name]!r} here; see `aspen forge set`"
+            for name in ("branch", "description")
+            if theirs.get(name) and theirs[name] != ours[name]
+        )
+        is_open = any({"*", ANONYMOUS} & {*ours[role]} for role in ROLES)
+        if is_open and not theirs["readers"]:
+            self._changes[
+                "the source is not public, but everybody may read here: see `aspen forge policy`"
+            ] = None
+        here = "open to everybody" if is_open else "private"
+        return f"{'public' if theirs['readers'] else 'not public'} in Gitea, {here} here"
 
     # --- items ---
 
@@ -271,15 +338,25 @@ class _Import:
         number, known_notes, pull = issue["number"], len(self._notes), None
         item, entries = self._converter.item(issue)
         entries += self._converter.comments(number, comments)
-        stamp = sha256(msgpack.packb((item, entries, issue["state"], self._heads.get(number)))).digest()[:16]
+        self._losses.add_fields("issue", number, issue)
+        self._losses.add_fields("comment", number, *comments)
+        if issue["state"] == "open" and self._source.count(f"/issues/{number}/dependencies"):
+            self._losses.add("dependencies", number)
+        shown = _EDITION, item, entries, issue["state"], self._heads.get(number)
+        stamp = sha256(msgpack.packb(shown)).digest()[:16]
         # Gitea's lists do not show that a thread was resolved or edited.
         if stamp == former_stamp and not (issue.get("pull_request") and issue["state"] == "open"):
             self._counts["unchanged"] += 1
             return
         if issue.get("pull_request"):
             pull = self._source.get(f"/pulls/{number}")
-            item, reviews = self._patch(item, pull)
-            entries += reviews
+            reviews = [review for review, _ in self._source.listing(f"/pulls/{number}/reviews")]
+            self._add_fields(
+                "pull request", number, {name: pull[name] for name in pull.keys() - issue.keys()}
+            )
+            self._add_fields("review", number, *reviews)
+            item, verdicts = self._patch(item, pull, reviews)
+            entries += [*verdicts, *self._dismissals(number, reviews)]
         entries.append(self._state(issue, pull))
         entries.sort(key=lambda entry: entry.created_ns)
         stored = self._call("item", item=item).result
@@ -290,10 +367,23 @@ class _Import:
             ]
         if stored["number"] != number:
             self._changes[f"#{number} has the number {stored['number']} here, where its own was taken"] = None
-        if len(self._notes) == known_notes:  # or the next import reports them again
+        if len(self._notes) > known_notes:
+            self._unfinished.add(number)
+        if number not in self._unfinished:
             self._call("finish", number=number, stamp=stamp)
         new = "new patches" if item.versions else "new issues"
         self._counts[new if stored["is_new"] else "updated" if changed else "unchanged"] += 1
+
+    def _add_fields(self, kind: str, number: int, *answers: Json) -> None:
+        if self._losses.add_fields(kind, number, *answers):
+            self._unfinished.add(number)
+
+    def _dismissals(self, number: int, reviews: Sequence[Json]) -> Iterator[SourceEntry]:
+        """Yields who has dismissed a review, and why. One that its author has replaced has no such event."""
+        dismissed = {one["id"]: one for one in reviews if one.get("dismissed")}
+        for event in self._source.timeline(number) if dismissed else ():
+            if event["type"] == "dismiss_review" and event["review_id"] in dismissed:
+                yield from self._converter.dismissal(number, dismissed[event["review_id"]], event)
 
     def _state(self, issue: Json, pull: Json | None) -> SourceEntry:
         if issue["state"] == "open":
@@ -301,21 +391,17 @@ class _Import:
         ended = issue.get("closed_at") or issue["updated_at"]
         merge = pull if pull and pull["merged"] else {}
         if (user := merge.get("merged_by")) is None:  # only the timeline says who has closed it
-            timeline = self._source.listing(f"/issues/{issue['number']}/timeline", since=ended)
-            user = next(
-                (one.get("user") for one, _ in timeline if one["type"] in ("close", "merge_pull")), None
-            )
+            timeline = self._source.timeline(issue["number"], since=ended)
+            user = next((one.get("user") for one in timeline if one["type"] in ("close", "merge_pull")), None)
         state, commit = items.MERGED if merge else items.CLOSED, commit_id(merge.get("merge_commit_sha"))
         return SourceEntry("state", self._converter.person(user), time_ns(ended), state=state, commit=commit)
 
-    def _patch(self, item: SourceItem, pull: Json) -> tuple[SourceItem, list[SourceEntry]]:
+    def _patch(
+        self, item: SourceItem, pull: Json, listed: Sequence[Json]
+    ) -> tuple[SourceItem, list[SourceEntry]]:
         """Returns a pull request with the versions that were reviewed and its head, and its reviews."""
         number, source, converter = item.number, self._source, self._converter
-        reviews = [
-            review
-            for review, _ in source.listing(f"/pulls/{number}/reviews")
-            if review["state"] not in ("PENDING", "REQUEST_REVIEW")  # a draft is private
-        ]
+        reviews = [one for one in listed if one["state"] not in ("PENDING", _REQUEST)]  # a draft is private
         head = self._heads.get(number) or self._present(commit_id(pull["head"].get("sha")))
         bases = (commit_id(pull.get("merge_base")), commit_id(pull["base"].get("sha")), head)
         base = next(filter(None, map(self._present, bases))) if head else ""
@@ -345,6 +431,7 @@ class _Import:
             if review["comments_count"]
             for comment in source.get(f"/pulls/{number}/reviews/{review['id']}/comments") or ()
         ]
+        self._add_fields("comment", number, *(comment for comment, _ in on_lines))
 
         def base_of(commit: str) -> str:
             return (self._git("merge-base", base, commit) or b"").decode().strip() or base

@@ -31,6 +31,10 @@ def commit_id(text: str | None) -> str:
     return text if text and _COMMIT.fullmatch(text) else ""
 
 
+def comment_key(comment: Json) -> str:
+    return f"comment {comment['id']}"
+
+
 def line(text: str | None, chars_max: int) -> str:
     """Returns a text as one line. If it is cut, it ends with an ellipsis."""
     text = CONTROLS.sub(" ", text or "").replace("\ufeff", "").strip()
@@ -106,9 +110,7 @@ class Converter:
         author = self.person(comment.get("user"), comment.get("original_author"))
         created_ns, updated_ns = time_ns(comment["created_at"]), time_ns(comment.get("updated_at"))
         edited_ns = updated_ns if updated_ns > created_ns else 0
-        return SourceEntry(
-            f"comment {comment['id']}", author, created_ns, comment.get("body") or "", edited_ns
-        )
+        return SourceEntry(comment_key(comment), author, created_ns, comment.get("body") or "", edited_ns)
 
     def comments(self, number: int, comments: Sequence[Json]) -> list[SourceEntry]:
         return [part for one in comments for part in self._split(number, self._comment(one))]
@@ -122,6 +124,12 @@ class Converter:
             f"review {review['id']}", author, created_ns, text, verdict=verdict, commit=commit
         )
         return list(self._split(number, entry)) if verdict or text else []
+
+    def dismissal(self, number: int, review: Json, event: Json) -> list[SourceEntry]:
+        """Returns an event of the timeline that has dismissed a review, as a comment."""
+        what = "approval" if review["state"] == "APPROVED" else "review"
+        text = f"*Dismissed the {what} by {self.person(review.get('user'))}.*\n\n{event.get('body') or ''}"
+        return self.comments(number, [{**event, "body": text.strip()}])
 
     def threads(
         self, number: int, comments: Sequence[tuple[Json, str]], base_of: Callable[[str], str]

@@ -7,8 +7,9 @@ are followed, so no answer can lead the token elsewhere.
 import base64
 import json
 import os
+import re
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from itertools import count
 from typing import Any, Final
@@ -67,6 +68,7 @@ class Source:
         origin, root = f"{url.scheme}://{url.netloc}", "".join(f"/{part}" for part in prefix if part)
         self.name, self.address = name, f"{origin}{root}/{owner}/{name}.git"
         self._api, self._repository, self._waiting = f"{root}/api/v1", f"/repos/{owner}/{name}", waiting
+        self._root = origin + root
         user, self._secret = _credentials(self.address, token_file)
         self._basic = base64.b64encode(os.fsencode(f"{user}:{self._secret}")).decode()
         self._headers = {"Accept": "application/json"}
@@ -80,11 +82,25 @@ class Source:
     @cached_property
     def git_environment(self) -> dict[str, str]:
         """With these variables git and git-lfs send the token only to this repository, and store nothing."""
-        settings = [("credential.helper", ""), (f"http.{self.address}.followRedirects", "false")]
+        return self._environment(self.address)
+
+    def forks(self) -> Iterator[tuple[str, Mapping[str, str]]]:
+        """Yields the address on this host, and the variables for git, of each fork with a pull request."""
+        try:
+            pulls = [pull for pull, _ in self.listing("/pulls", state="all")]
+        except Refused:
+            return
+        heads = (one["head"] for one in pulls if one["head"].get("repo_id") != one["base"].get("repo_id"))
+        for name in dict.fromkeys(head["repo"]["full_name"] for head in heads if head.get("repo")):
+            if re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):
+                yield (address := f"{self._root}/{name}.git"), self._environment(address)
+
+    def _environment(self, address: str) -> dict[str, str]:
+        settings = [("credential.helper", ""), (f"http.{address}.followRedirects", "false")]
         if self._secret:
-            settings.append((f"http.{self.address}.extraHeader", f"Authorization: Basic {self._basic}"))
+            settings.append((f"http.{address}.extraHeader", f"Authorization: Basic {self._basic}"))
         if self._client.proxy_url:
-            settings.append((f"http.{self.address}.proxy", self._client.proxy_url))
+            settings.append((f"http.{address}.proxy", self._client.proxy_url))
         first = int(os.environ.get("GIT_CONFIG_COUNT") or 0)
         found = {"GIT_CONFIG_COUNT": str(first + len(settings)), "GIT_TERMINAL_PROMPT": "0"}
         for place, (key, value) in enumerate(settings, first):
@@ -95,12 +111,24 @@ class Source:
         """Returns the JSON at `path` below the repository. Raises Refused for 403 and 404, else Failure."""
         return self._get(self._repository + path)[0]
 
-    def count(self, path: str, **query: str) -> int:
-        """Returns the length of a list, or 0 if the token may not see it."""
+    def is_public(self, about: Mapping[str, Any]) -> bool:
+        """Asks without the token, since a Gitea can require a sign-in for what is not marked as private."""
+        if about["private"] or about["owner"].get("visibility", "public") != "public":
+            return False
+        answer = self._request(self._api + self._repository, {"Accept": "application/json"})
         try:
-            page, total = self._get(f"{self._repository}{path}?{urlencode({**query, 'page': 1})}")
-        except Refused:
-            return 0
+            return bool(self._read(self._repository, answer)[0].get("id") == about["id"])
+        except Failure:
+            if answer.status >= 500:
+                raise
+            return False
+
+    def count(self, path: str, **query: str) -> int | None:
+        """Returns the length of a list: 0 if the repository has no such list, and None if it is refused."""
+        path = f"{self._repository}{path}?{urlencode({**query, 'page': 1})}"
+        if (answer := self._request(self._api + path)).status >= 400:
+            return 0 if answer.status in (404, 405) else None
+        page, total = self._read(path, answer)
         return total or len(page or ())
 
     def listing(self, path: str, **query: str) -> Iterator[tuple[Any, int | None]]:
@@ -120,12 +148,18 @@ class Source:
             if (total is not None and len(seen) >= total) or (not new and is_behind_last):
                 return
 
+    def timeline(self, number: int, **query: str) -> list[Any]:
+        """Returns an item's events in one answer: with pages, Gitea gives a page's length as the total."""
+        return self.get(f"/issues/{number}/timeline?{urlencode(query)}") or []
+
     @cached_property
     def _page_size(self) -> int:
         return max(1, min(int(self._get("/settings/api")[0]["max_response_items"]), 100))
 
     def _get(self, path: str) -> tuple[Any, int | None]:
-        answer = self._request(self._api + path)
+        return self._read(path, self._request(self._api + path))
+
+    def _read(self, path: str, answer: Answer) -> tuple[Any, int | None]:
         where = f"{self.address}: {path.partition('?')[0]}"
         if 300 <= answer.status < 400:
             moved = without_credentials(answer.headers.get("Location", "")).replace("/api/v1/repos/", "/")
@@ -145,13 +179,13 @@ class Source:
         total = answer.headers.get("X-Total-Count", "")
         return body, int(total) if total.isdecimal() else None
 
-    def _request(self, target: str) -> Answer:
+    def _request(self, target: str, headers: Mapping[str, str] | None = None) -> Answer:
         def waiting(wait_s: float, cause: str) -> None:
             self._waiting(f"waiting {wait_s:g} s for the source: {quoted(cause, self._hidden)}")
 
         advice = "repeat the command later; it continues"
         try:
-            answer = self._client.request("GET", target, self._headers, waiting=waiting)
+            answer = self._client.request("GET", target, headers or self._headers, waiting=waiting)
         except errors.TooLarge as error:
             raise Failure(str(error)) from None
         except errors.Unavailable as error:

@@ -17,6 +17,7 @@ from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, check_ref, print
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
+from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.remotes import NAMESPACES
@@ -50,7 +51,7 @@ from aspenfs.state_machine import types as kv
 
 VERSIONS_MAX: Final = 20  # of a patch, in one import: each takes a ref and a compare of one transaction
 # What follows the repository's id in a key:
-_SOURCE, _PERSON, _REF, _ITEM, _ENTRY = b"s", b"p", b"r", b"i", b"e"
+_SOURCE, _SETTING, _PERSON, _REF, _ITEM, _ENTRY = b"s", b"t", b"p", b"r", b"i", b"e"
 _PAGE_ROWS: Final = 100
 
 
@@ -184,6 +185,30 @@ class Importer(IssueStore):
             yield [(int.from_bytes(key[-4:]), _Recorded(*unpack(row.value)).stamp) for key, row in page]
             start = page[-1][0] + b"\0"
 
+    async def import_setting(
+        self, name: str, value: str, local: Callable[[], str], change: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Calls `change` if the source has a new value for a setting, and it still has the imported one."""
+
+        async def build(plan: TxnBuilder) -> None:
+            recorded = self._read(plan, key := _SETTING + name.encode())
+            if local() == recorded != value:
+                await change()
+            if local() == value != recorded:
+                self._record(plan, key, value)
+
+        await self._commit(build)
+
+    def count_stored(self, source_number: int, keys: Sequence[str]) -> int | None:
+        """Returns how many of these entries are comments of an item, or None if the item is not here."""
+        self.repository.settings.check_admin(self._who, "import into it")
+        try:
+            number = self.item(self._recorded(TxnBuilder([]), source_number)[1].number).number
+        except errors.NotFound:
+            return None
+        ids = {key[-COMMENT_ID_BYTES:] for key in self.comment_keys(number)}
+        return sum(_digest(key)[:COMMENT_ID_BYTES] in ids for key in keys)
+
     async def import_ref(self, name: bytes, value: bytes, *, only_new: bool) -> None:
         """Creates or moves a ref, under the repository's rules. It loses no commit that was pushed here."""
 
@@ -240,6 +265,7 @@ class Importer(IssueStore):
 
     async def _hold(self, commit: str) -> kv.Compare:
         await check_commit(self.repository, commit.encode())
+        await check_complete(self.repository, [commit.encode()])
         if (held := await self.repository.hold(bytes.fromhex(commit))) is None:
             raise errors.Stale(f"the commit {commit} was just collected: repeat the import")
         return held

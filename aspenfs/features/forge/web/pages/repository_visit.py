@@ -116,7 +116,9 @@ def badges(repository: Repository) -> dict[str, str]:
     if ANONYMOUS in settings.readers:
         found = {"Public": "Anybody may read it, without signing in."}
     elif any("*" in getattr(settings, role) for role in ROLES):
-        found = {"Internal": "Every user of the hosts may read it, and every token whose policies allow that."}
+        found = {
+            "Internal": "Every user of the hosts may read it, and every token whose policies allow that."
+        }
     else:
         found = {"Private": "Only people with a role in it may read it."}
     if mirror and not mirror.push:

@@ -48,21 +48,49 @@ class KeyImport:
         self._batch_bytes = 0
         self.counts: Counter[str] = Counter()
         self.notes: list[tuple[bytes, str, str]] = []
+        self._noted: set[bytes] = set()
+        self._lost_leases = 0
+        self.compared = Counter(keys=0, equal=0)
+        self.left_behind = ["the revisions, versions and earlier values of keys"]
 
     def run(self, source: SourceEtcd, prefix: bytes, reporter: ProgressReporter) -> int:
-        """Copies the keys with a prefix, and returns etcd's revision of them."""
+        """Copies the keys with a prefix, reads them back, and returns etcd's revision of them."""
         with tempfile.TemporaryFile() as spool:
             revision, total = _read(source, prefix, spool, reporter)
-            spool.seek(0)
-            start, done = prefix, 0
-            for page in msgpack.Unpacker(spool):
-                keys = [SourceKey(*fields) for fields in page]
-                end = keys[-1].key + b"\0"
-                self._copy(keys, start, end)
-                start, done = end, done + len(keys)
-                reporter.say(f"copying {total:,} keys of revision {revision}", done, total, f"({done:,})")
-        self._copy([], start, prefix_end(prefix))
+            for verb, step in [
+                ("copying", self._copy),
+                *[("comparing", self._compare)] * (not self._dry_run),
+            ]:
+                spool.seek(0)
+                start, done = prefix, 0
+                for page in msgpack.Unpacker(spool):
+                    keys = [SourceKey(*fields) for fields in page]
+                    end = keys[-1].key + b"\0"
+                    step(keys, start, end)
+                    start, done = end, done + len(keys)
+                    reporter.say(f"{verb} {total:,} keys of revision {revision}", done, total, f"({done:,})")
+                step([], start, prefix_end(prefix))
+        if self._lost_leases:
+            self.left_behind.append(f"the leases of keys ({self._lost_leases:,}), which never expire here")
+        try:
+            newest, count = source.present(prefix)
+            if newest != revision:
+                self.left_behind.append(
+                    f"later changes: etcd is at revision {newest} now, with {count:,} keys"
+                )
+        except Failure as failure:
+            self.left_behind.append(f"later changes, if there are any: {failure.message}")
         return revision
+
+    def _compare(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
+        """Reads `keys` back, and names each one that differs and has no note yet."""
+        others = {one.key: one for one in keys}
+        for record in self._records(start, end) if keys else ():
+            if (one := others.get(record.key)) and record.value == one.value and not record.lease:
+                self._lost_leases += bool(others.pop(record.key).lease)
+        self.compared.update(keys=len(keys), equal=len(keys) - len(others))
+        for key in sorted(others.keys() - self._noted):
+            self._note(key, "differs", "it was changed here during the import")
 
     def _copy(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
         """Copies `keys`, which are all that etcd has in [start, end)."""
@@ -129,6 +157,7 @@ class KeyImport:
 
     def _note(self, key: bytes, outcome: str, reason: str) -> None:
         self.counts[outcome] += 1
+        self._noted.add(key)
         self.notes.append((key, outcome, reason))
 
 
@@ -137,13 +166,19 @@ def _read(source: SourceEtcd, prefix: bytes, spool: IO[bytes], reporter: Progres
     for _ in range(READS_MAX):
         spool.seek(0)
         spool.truncate()
-        revision = count = 0
+        revision = count = counted = 0
         try:
             for revision, keys, remaining in source.pages(prefix):
                 if keys:
                     spool.write(msgpack.packb(keys))
                 count += len(keys)
+                counted = max(counted, count + remaining)
                 reporter.say(f"reading revision {revision}", count, count + remaining, f"({count:,} keys)")
+            if count < counted:
+                raise Failure(
+                    f"{source.address} counts {counted:,} keys and has sent {count:,}; nothing was written",
+                    advice="give the address of a member, not that of a proxy",
+                )
             return revision, count
         except SourceCompacted:
             reporter.say(f"etcd has compacted revision {revision}; starting again")
@@ -234,16 +269,26 @@ def import_(
         source = SourceEtcd(address, _tls(ca, cert, key), _login(user, password_file))
         with closing(source), ProgressReporter(quiet=as_json) as reporter:
             revision = run.run(source, os.fsencode(prefix), reporter)
+    if user or cert:
+        run.left_behind.append(
+            "etcd's users and rights: every local user can read these keys unless their directory is closed; "
+            "see `aspen access who kv/KEY`"
+        )
     counts = {outcome: run.counts[outcome] for outcome in OUTCOMES}
     if as_json:
         notes = [json_bytes("key", name) | {"outcome": kind, "reason": why} for name, kind, why in run.notes]
-        print_json({"dry_run": dry_run, "source_revision": revision, **counts, "notes": notes})
+        more = {"notes": notes, "left_behind": run.left_behind, "compared": None if dry_run else run.compared}
+        print_json({"dry_run": dry_run, "source_revision": revision, **counts, **more})
     else:
+        for text in run.left_behind:
+            click.echo(f"not imported: {text}", err=True)
         for name, outcome, reason in run.notes:
             click.echo(f"{outcome:<8} {escape_bytes(name)}: {reason}")
         told = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in counts.items() if count)
         click.echo(f"revision {revision}: {told or 'no keys'}")
         if dry_run:
             click.echo("nothing was written: --dry-run")
+        else:
+            click.echo("compared: {equal:,} of {keys:,} keys are equal".format_map(run.compared), err=True)
     if counts["differs"] or counts["failed"]:
         sys.exit(EXIT_REFUSED)

@@ -100,6 +100,15 @@ class SourceEtcd:
             start, size = keys[-1].key + b"\0", sum(len(one.key) + len(one.value) for one in keys)
             limit = max(1, min(4 * limit, PAGE_KEYS_MAX, limit * PAGE_BYTES // size))
 
+    def present(self, prefix: bytes) -> tuple[int, int]:
+        """Returns the newest revision, and the number of keys with a prefix at it."""
+        start, end = prefix or b"\0", prefix_end(prefix) or b"\0"
+        try:
+            answer = self._range(key=_text(start), range_end=_text(end), limit=1, revision=0, keys_only=True)
+            return int(answer["header"]["revision"]), int(answer.get("count", 0))
+        except (KeyError, TypeError, ValueError):
+            raise Failure(f"{self.address} does not answer like etcd") from None
+
     def _range(self, **request: Any) -> Any:
         if self._token or not self._login:
             try:

@@ -116,6 +116,7 @@ class AccessImport:
             return ImportResult(
                 LEFT_OUT, f"its tuning cannot be read, so nothing of it comes; there: {refused}"
             )
+        self._importer.note_fields(path, "auth method", theirs, tuned)
         limits = {name: tuned[name] for name, usual in _UNTUNED.items() if tuned.get(name, usual) != usual}
         lockout = {
             f"lockout_{name}": value for name in _LOCKOUT if (value := tuned.get(f"user_lockout_{name}"))
@@ -176,6 +177,7 @@ class AccessImport:
 
     def _identity(self, kind: str, theirs: JSON, take: Callable[[], ImportResult]) -> None:
         path = f"identity/{kind}/name/{theirs['name']}"
+        self._importer.note_fields(f"identity/{kind}", "identities", theirs)
         result = self._attempt("identities", path, take)
         if result.outcome not in (DIFFERS, FAILED):
             return

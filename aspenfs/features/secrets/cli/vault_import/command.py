@@ -27,6 +27,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     IMPORTED,
     LEFT_OUT,
     OUTCOMES,
+    OVERWRITTEN,
     ROLE_LISTS,
     UNCHANGED,
     Importer,
@@ -35,6 +36,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     MountPaths,
     kind_of,
 )
+from aspenfs.features.secrets.cli.vault_import.listings import ListedSource
 from aspenfs.features.secrets.cli.vault_import.policies import (
     DEFAULT,
     PolicyPlan,
@@ -61,6 +63,7 @@ SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
 _SECOND_FACTOR: Final = "identity/mfa/login-enforcement"
 _LISTS: Final = {
     _SECOND_FACTOR: "requirements of a second factor",
+    "identity/oidc/client": "clients of its OIDC provider",
     "identity/oidc/role": "roles for identity tokens",
     "sys/leases/lookup": "leases",
     "sys/namespaces": "namespaces with all that they hold",
@@ -128,6 +131,8 @@ class ImportRun:
         self.counts: dict[str, Counter[str]] = {}
         self.notes: list[dict[str, str]] = []
         self.left_behind: list[dict[str, str]] = []
+        self.compared: dict[str, Any] | None = None
+        self._results: dict[tuple[str, str], ImportResult] = {}  # by kind and path
 
     def run(self, wanted: Sequence[str]) -> None:
         """Imports the mounts in `wanted`, or all mounts and policies if it is empty.
@@ -152,6 +157,36 @@ class ImportRun:
             self._access.finish(self._write_policies(theirs, mounts), _SECOND_FACTOR in remains)
         for path in made:
             self._fill(MountPaths(path, self._renames.get(path, path)), kind_of(mounts[path]))
+        self.left_behind += (
+            {"path": path, "reason": f"these fields of the {kind}: {', '.join(sorted(names))}"}
+            for (path, kind), names in sorted(self._importer.other_fields.items())
+        )
+
+    def compare(self, wanted: Sequence[str]) -> None:
+        """Reads both sides again after `run`, as a dry run, and notes each item that this would write."""
+        there, here = ListedSource(self._source), self._destination
+        looking = Importer(there, here, overwrites=self._importer.overwrites, dry_run=True)
+        again = ImportRun(there, here, looking, self._reporter, self._renames)
+        try:
+            again.run(wanted)
+            only_here = list(there.only_here(here, self._renames))
+        except (Refused, Failure, errors.AspenError) as error:  # the first run's notes must still be shown
+            self._note("mounts", "sys", ImportResult(FAILED, f"the comparison has ended early: {error}"))
+            return
+        for (kind, path), result in again._results.items():
+            first = self._results.get((kind, path))
+            if result.outcome == UNCHANGED or (first and first.outcome in (DIFFERS, FAILED, LEFT_OUT)):
+                continue
+            if first:
+                self.counts[kind] -= Counter([first.outcome])
+            outcome = DIFFERS if result.outcome in (IMPORTED, OVERWRITTEN) else result.outcome
+            reason = result.reason or "the source has more than has arrived; repeat the command"
+            self._note(kind, path, ImportResult(outcome, f"after the import, {reason}"))
+        self.compared = {
+            "items": sum(count.total() for count in again.counts.values()),
+            "equal": sum(count[UNCHANGED] for count in again.counts.values()),
+            "only_here": only_here,
+        }
 
     # --- mounts ---
 
@@ -341,6 +376,7 @@ class ImportRun:
 
     def _note(self, kind: str, path: str, result: ImportResult) -> None:
         self.counts.setdefault(kind, Counter())[result.outcome] += 1
+        self._results[kind, path] = result
         if result.outcome not in (IMPORTED, UNCHANGED):
             self.notes.append({"path": path, "outcome": result.outcome, "reason": result.reason})
         if result.left_behind:
@@ -423,6 +459,8 @@ def import_(
         run = ImportRun(there, here, taking, reporter, renames)
         try:
             run.run(mounts)
+            if not dry_run:
+                run.compare(mounts)
         except Refused as refused:
             raise Failure(f"{there.address}: {refused}", advice=_ADVICE) from None
         except Failure as failure:  # made by a thread, which does not know of --json
@@ -431,7 +469,8 @@ def import_(
             click.echo("aspen: interrupted; the same command goes on from here", err=True)
             raise
     if as_json:
-        print_json({"dry_run": dry_run, **run.counts, "notes": run.notes, "left_behind": run.left_behind})
+        more = {"notes": run.notes, "left_behind": run.left_behind, "compared": run.compared}
+        print_json({"dry_run": dry_run, **run.counts, **more})
     else:
         _show(run, dry_run)
     if not run.is_complete:
@@ -444,6 +483,10 @@ def _show(run: ImportRun, dry_run: bool) -> None:
     for kind, count in run.counts.items():
         told = ", ".join(f"{count[outcome]} {outcome}" for outcome in OUTCOMES if count[outcome])
         click.echo(f"{kind}: {told}")
+    if run.compared:
+        if only_here := run.compared["only_here"]:
+            click.echo(f"only here: {printable(_shown(only_here))}")
+        click.echo("compared: {equal} of {items} items are equal".format_map(run.compared))
     if dry_run:
         click.echo("nothing was written: --dry-run")
     elif any(count[DIFFERS] for count in run.counts.values()):

@@ -37,6 +37,26 @@ ROLE_LISTS: Final = {
     "token": "roles",
     "userpass": "users",
 }
+# The fields of answers that are imported, or follow from those. Any other one that is set is reported.
+_MOUNT: Final = (
+    "type description config options version path accessor uuid running_plugin_version running_sha256 "
+    "deprecation_status default_lease_ttl max_lease_ttl"
+)
+_KNOWN: Final = {
+    "mount": _MOUNT,
+    "auth method": f"{_MOUNT} token_type user_lockout_config user_lockout_counter_reset_duration "
+    "user_lockout_disable user_lockout_duration user_lockout_threshold",
+    "settings": "max_versions cas_required delete_version_after disable_upsert",
+    "secrets": "max_versions cas_required delete_version_after custom_metadata versions current_version "
+    "oldest_version created_time updated_time deletion_time destroyed",
+    "keys": "name type keys key_size latest_version min_available_version min_decryption_version derived kdf "
+    "min_encryption_version convergent_encryption convergent_encryption_version exportable deletion_allowed "
+    "allow_plaintext_backup auto_rotate_period supports_encryption supports_decryption supports_signing "
+    "supports_derivation",
+    "identities": "id name type policies metadata disabled alias aliases namespace_id modify_index group_ids "
+    "direct_group_ids inherited_group_ids parent_group_ids member_entity_ids member_group_ids "
+    "creation_time last_update_time",
+}
 
 
 class ImportResult(NamedTuple):
@@ -141,6 +161,12 @@ class Importer:
         self.overwrites, self.dry_run = overwrites, dry_run
         self._mounts = here("read", "sys/mounts")
         self._unmade: set[str] = set()  # mounts that a dry run would have created
+        self.other_fields: dict[tuple[str, str], set[str]] = {}  # by path and kind
+
+    def note_fields(self, path: str, kind: str, *answers: JSON) -> None:
+        """Adds the fields of these answers that are set, and not imported, to `other_fields`."""
+        if found := {name for one in answers for name in one if one[name]} - {*_KNOWN[kind].split()}:
+            self.other_fields.setdefault((path, kind), set()).update(found)
 
     def decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
         """Calls `write` if the item is absent, or if it differs and `overwrites` is set. Returns
@@ -182,14 +208,20 @@ class Importer:
         kind, config = kind_of(theirs), theirs.get("config") or {}
         if not replaces and (obstacle := self.obstacle(path, kind)):
             return ImportResult(FAILED, f"it {obstacle}; --rename {path}=NAME imports it under another name")
-        if not replaces and f"{path}/" in self._mounts:
-            return ImportResult(UNCHANGED)
+        self.note_fields(path, "mount", theirs, config, theirs.get("options") or {})
         limits = {name: fields.duration_s(config, name) for name in ("default_lease_ttl", "max_lease_ttl")}
-        data = {
+        data: dict[str, Any] = {
             "type": kind,
             "description": str(theirs.get("description") or ""),
             "config": {name: limit for name, limit in limits.items() if limit not in (0, DEFAULT_TTL_S)},
         }
+        if not replaces and (ours := self._mounts.get(f"{path}/")):
+            own = {**ours, **(ours.get("config") or {})}
+            wanted = {"description": data["description"], **data["config"]}
+            others = ", ".join(name for name, value in wanted.items() if value and value != own.get(name))
+            return ImportResult(
+                UNCHANGED, left_behind=others and f"its {others}: write sys/mounts/{path}/tune"
+            )
         if self.dry_run:
             self._unmade.add(path)
         elif replaces:
@@ -238,6 +270,7 @@ class Importer:
         """Imports the settings `found` to `path` in the mount. `known` extracts the supported ones and fills
         in defaults.
         """
+        self.note_fields(mount.here, "settings", found)
         theirs, target = known(found), f"{mount.here}/{path}"
         ours = known({} if self._is_new(mount) else self._destination("read", target))
         differs = "its settings are others here" if ours != theirs else ""
@@ -253,6 +286,7 @@ class Importer:
     def secret(self, mount: MountPaths, path: str) -> ImportResult:
         """Imports a KV version 2 secret with all its versions."""
         metadata = self._source.object(f"{mount.there}/metadata/{check_path(path)}")
+        self.note_fields(mount.here, "secrets", metadata, *(metadata.get("versions") or {}).values())
         deleted = _deleted(metadata)
         lost = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
         if self._is_new(mount):
@@ -310,6 +344,9 @@ class Importer:
             return ImportResult(LEFT_OUT, "it may not be exported")
         key, versions = read_export(*_export(self._source.object, mount.there, shown), time.time_ns())
         ours = None if self._is_new(mount) else self._destination.find(f"{mount.here}/keys/{name}")
+        self.note_fields(mount.here, "keys", shown)
+        has_older = min(versions) > max(1, fields.integer(shown, "min_available_version"))
+        lost = f"its versions below {min(versions)}; lower min_decryption_version there" if has_older else ""
         differs, is_older = "", False
         if ours is not None and not ours["exportable"]:
             differs = "it may not be exported here"
@@ -328,7 +365,7 @@ class Importer:
             data = {"backup": write_backup(key, versions), "force": ours is not None}
             self._destination("update", f"{mount.here}/restore/{name}", data)
 
-        return self.decide(differs, restore, absent=ours is None or is_older)
+        return self.decide(differs, restore, absent=ours is None or is_older)._replace(left_behind=lost)
 
 
 def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -37,6 +37,7 @@ async def test_a_repetition_keeps_local_changes_and_takes_the_others(team):
         for entry in (*comments, SourceEntry("state", "gitea:bob", 12, state="closed")):
             await importer.import_entry(5, entry)
     assert len(tracker.timeline(5)) == 4
+    assert [importer.count_stored(number, ["one", "three"]) for number in (4, 5)] == [None, 1]
     await tracker.edit(5, ANN, title="Ours", state="open")
     await tracker.label(5, ANN, ["ours"], ["a"])
     await tracker.edit_comment(5, 1, ADMIN, "")

@@ -37,7 +37,7 @@ class Source(SourceVault):
         if self.changed.get(path) is False:
             raise Refused(403, "permission denied")
         try:
-            found = self.node("list" if query.get("list") else "read", path)
+            found = self.node("list" if query.get("list") else "read", path.rstrip("/"))
         except (errors.NotFound, errors.InvalidArgument):
             found = None
         return {**(found or {}), **self.changed[path]} if path in self.changed else found
@@ -108,3 +108,24 @@ def test_an_existing_user_does_not_become_the_sources_person_of_that_name():
     here("update", "auth/people/users/a", {"password": "mine"})
     assert outcomes(here.take(there))["identity/entity/name/ann"] == "differs"
     assert here.find("identity/entity/name/ann") is None
+
+
+def test_the_comparison_names_other_fields_and_whatever_differs_afterwards():
+    tuned = {"sys/mounts/auth/ci/tune": {"listing_visibility": "unauth"}}
+    there, here = Source(**tuned), other_node()
+    there.node("update", "transit/keys/k", {"exportable": True})
+    there.node("update", "transit/keys/k/rotate")
+    there.node("update", "transit/keys/k/config", {"min_decryption_version": 2})
+    (run := here.take(there)).compare([])
+    assert (run.is_complete, run.compared["only_here"]) == (True, []), run.notes
+    left = {one["path"]: one["reason"] for one in run.left_behind}
+    assert left["auth/ci"] == "these fields of the auth method: listing_visibility"
+    assert "versions below 2" in left["transit/k"]
+    assert str(left).count("these fields") == 1, left
+
+    there.node("delete", "auth/people/users/ann")
+    there.node("update", "secret/data/late", {"data": {"a": "b"}})
+    here("update", ROLE, {"token_num_uses": 5})
+    run.compare([])
+    assert {path for path, outcome in outcomes(run).items() if outcome == "differs"} == {ROLE, "secret/late"}
+    assert (run.is_complete, run.compared["only_here"]) == (False, ["auth/people/users/ann"])

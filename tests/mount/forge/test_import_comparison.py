@@ -1,0 +1,78 @@
+"""An import from Gitea ends by comparing its result with the source, and names what it has left behind."""
+
+import json
+
+import pytest
+
+from tests.support.control.calling import REFUSED, Aspen
+from tests.support.forge.gitea_answers import TOKEN, FakeGitea, issue, written
+from tests.support.forge.gits import PLAIN, commit, git, make
+
+
+@pytest.fixture
+def gitea(tmp_path, monkeypatch):
+    for name, value in {**PLAIN, "GITEA_TOKEN": TOKEN}.items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "ann").mkdir()
+    make(tmp_path / "ann/app.git")
+    with FakeGitea(tmp_path) as server:
+        server.answers |= {"/issues": [], "/issues/comments": []}
+        yield server
+
+
+def test_settings_follow_the_source_and_a_repository_is_closed_but_never_opened(mount, gitea):
+    aspen, about = Aspen(mount.state), gitea.answers[""]
+
+    def imported():
+        said = aspen(f"forge import {gitea.url} following --gitea")
+        shown = json.loads(aspen("forge show following --json"))
+        return said, (shown["readers"], shown["branch"], shown["description"])
+
+    about["private"], gitea.needs_sign_in = False, False
+    assert imported()[1] == (["*"], "main", "An app")
+    aspen("forge set following --description Ours")
+    git(gitea.root / "ann/app.git", "branch", "-m", "trunk")
+    about["description"], gitea.needs_sign_in = "Theirs", True
+    said, settings = imported()
+    assert settings == ([], "trunk", "Ours")
+    for text in ("description 'Theirs'", "only here: refs/heads/main", "not public in Gitea, private here"):
+        assert text in said
+    gitea.needs_sign_in = False
+    assert imported()[1] == settings
+
+
+def test_hidden_issues_fail_the_import_and_each_other_loss_is_named(mount, gitea):
+    aspen, source = Aspen(mount.state), gitea.root / "ann/app.git"
+    base = git(source, "rev-parse", "HEAD")
+    git(source, "checkout", "-q", "--detach")
+    git(source, "update-ref", "refs/pull/2/head", commit(source, "f", "new\n"))
+    gitea.answers[""] |= {"open_issues_count": 1, "topics": ["a"]}
+    gitea.answers |= {
+        "/issues": [issue(2, "WIP: Pull", pull_request={"merged": False}, due_date="2099-01-01T00:00:00Z")],
+        "/issues/2/dependencies": [{"id": 1}],
+        "/issues/2/timeline": [written(9, "cy", "Too early", 2, type="dismiss_review", review_id=1)],
+        "/pulls/2": {"state": "open", "draft": True, "merge_base": base, "base": {"ref": "main"}, "head": {}},
+        "/pulls/2/reviews": [
+            written(1, "bob", "", state="APPROVED", dismissed=True, comments_count=0, mood="good"),
+            written(2, "cy", "", state="REQUEST_REVIEW", comments_count=0),
+        ],
+    }
+    gitea.faults |= {"/hooks": [(401, {})], "/teams": [(405, {})]}
+    said = aspen(line := f"forge import {gitea.url} compared --gitea --user cy=cyril", REFUSED)
+    for text in (
+        "missing: all issues (1 are open)",
+        "due dates (1): #2",
+        "dependencies (1): #2",
+        "the field mood of reviews (1): #2",
+        "fields of the repository: topics\n",
+        "does not list for you: webhooks\n",
+    ):
+        assert text in said
+    patch = json.loads(aspen("patch show compared 2 --json"))
+    texts = [(one["author"], one["text"]) for one in patch["timeline"] if "text" in one]
+    assert texts == [("cyril", "*Dismissed the approval by gitea:bob.*\n\nToo early")]
+    gitea.answers["/issues"].append(issue(1, "Bug", comments=2))
+    gitea.answers["/issues/comments"].append(written(1, "bob", "One", issue_url="/issues/1"))
+    said = aspen(line)
+    assert "compared: refs (1 of 1), issues (1 of 1), pull requests (1 of 1), comments (1 of 2)" in said
+    assert "comments of #1 that it does not list (1)" in said
