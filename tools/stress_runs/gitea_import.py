@@ -157,7 +157,8 @@ def run(arguments):
         ("gitea:ann", {"path": "text", "side": "new", "line": 30}, "new"),
         ("", {"path": "text", "side": "old", "line": 6}, "line 6"),
     ], threads
-    assert aspen("patch", "show", "app", str(OPEN))["source"] == "open"
+    draft = aspen("patch", "show", "app", str(OPEN))
+    assert (draft["source"], draft["draft"], draft["requested_reviewers"]) == ("open", True, ["gitea:bob"])
     assert (len(forked["revisions"]), forked["reviews"]) == (2, [])
     assert (path.with_suffix("") / "branches/large/a.bin").read_text() == LARGE
     assert ONLY_IN_FORK in [one.read_text() for one in path.glob("lfs/objects/*/*/*")]

@@ -69,6 +69,7 @@ def test_hidden_issues_fail_the_import_and_each_other_loss_is_named(mount, gitea
     ):
         assert text in said
     patch = json.loads(aspen("patch show compared 2 --json"))
+    assert (patch["draft"], patch["requested_reviewers"]) == (True, ["cyril"])
     texts = [(one["author"], one["text"]) for one in patch["timeline"] if "text" in one]
     assert texts == [("cyril", "*Dismissed the approval by gitea:bob.*\n\nToo early")]
     gitea.answers["/issues"].append(issue(1, "Bug", comments=2))

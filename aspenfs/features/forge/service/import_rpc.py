@@ -41,6 +41,8 @@ async def _item(importer: Importer, call: Call) -> dict[str, Any]:
 async def _entries(importer: Importer, call: Call) -> dict[str, Any]:
     for entry in call.params["entries"]:
         await importer.import_entry(call.params["number"], SourceEntry(*entry))
+    if "is_draft" in (given := call.params):
+        await importer.import_review_state(given["number"], bool(given["is_draft"]), given["reviewers"])
     return {}
 
 
@@ -97,5 +99,5 @@ def import_commands(service: ForgeService) -> Mapping[str, Command]:
         await forge.store.committed(forge.store.revision)
         return result | {"notes": importer.notes, "changed": importer.changed}
 
-    methods = {**_METHODS, "settings": partial(_settings, service)}
+    methods: Mapping[str, _Method] = {**_METHODS, "settings": partial(_settings, service)}
     return {f"forge.import_{name}": Command(partial(handle, method)) for name, method in methods.items()}

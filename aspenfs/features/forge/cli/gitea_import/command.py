@@ -365,6 +365,18 @@ class _Import:
             changed += self._call("entries", number=number, entries=entries[start : start + _BATCH]).result[
                 "changed"
             ]
+        if pull and pull["state"] == "open":
+            # The field requested_reviewers can also list those who have answered.
+            latest = {
+                self._converter.person(one["user"]): one["state"]
+                for one in reviews
+                if one.get("user") and one["state"] not in ("PENDING", "COMMENT")
+            }
+            state = {
+                "is_draft": pull.get("draft"),
+                "reviewers": [name for name in latest if latest[name] == _REQUEST],
+            }
+            changed += self._call("entries", number=number, entries=[], **state).result["changed"]
         if stored["number"] != number:
             self._changes[f"#{number} has the number {stored['number']} here, where its own was taken"] = None
         if len(self._notes) > known_notes:

@@ -365,6 +365,36 @@ class Importer(IssueStore):
         if now != recorded._asdict():
             self._record(plan, key, _Recorded(**now)._replace(stamp=b""))
 
+    async def import_review_state(self, source_number: int, is_draft: bool, reviewers: Sequence[str]) -> None:
+        """Applies the source's changes to an open patch's draft state and requested reviewers."""
+
+        async def build(plan: TxnBuilder) -> None:
+            former = self.item(self._recorded(plan, source_number)[1].number)
+            key = _entry_key(source_number, "review state")
+            was_draft, asked = self._read(plan, key) or (False, ())
+            if (was_draft, {*asked}) == (is_draft, theirs) or former.state != OPEN or not former.revisions:
+                return
+            if self.store.level < levels.DRAFTS:
+                await self.store.require_level(levels.DRAFTS)
+            local = {*former.requested_reviewers}
+            added, removed = theirs - {*asked} - local, ({*asked} - theirs) & local
+            item = former.with_requested_reviewers((local | added) - removed)
+            if len(item.requested_reviewers) > LABELS_MAX:
+                raise errors.TooLarge(f"it would have over {LABELS_MAX} reviewers")
+            changes = {"review-requested": added, "review-unrequested": removed}
+            done = {name: {"reviewers": ", ".join(sorted(some))} for name, some in changes.items() if some}
+            if is_draft not in (was_draft, former.is_draft):
+                item, done["drafted" if is_draft else "ready"] = item.with_draft(is_draft), {}
+            if events := [ItemEvent(name, self._who.name, self._now_ns, more) for name, more in done.items()]:
+                self.write(plan, former, item, events)
+            self._record(plan, key, (is_draft, sorted(theirs)))
+
+        theirs = {check_label("reviewer", one) for one in reviewers}
+        try:
+            await self._commit(build)
+        except (errors.UpgradeNeeded, errors.TooLarge) as error:
+            self.notes.append(f"the draft state and the requested reviewers of #{source_number}: {error}")
+
     async def finish(self, source_number: int, stamp: bytes) -> None:
         """Stores a digest of an item's source. The next import skips the item if that is the same."""
 

@@ -113,3 +113,17 @@ async def test_comments_beyond_the_limit_are_reported(team):
     for number in range(COMMENTS_BYTES_MAX // TEXT_BYTES_MAX):
         await importer.import_entry(5, SourceEntry(str(number), "gitea:bob", 11, "x" * TEXT_BYTES_MAX))
     assert "beyond the limit" in importer.notes[0]
+
+
+@in_team
+async def test_draft_and_requested_reviewers_follow_the_source_and_keep_local_changes(team):
+    importer, _, _ = await import_patch(team)
+
+    async def imported(*state):
+        await importer.import_review_state(5, *state)
+        return team.tracker.item(5).is_draft, team.tracker.item(5).requested_reviewers
+
+    assert await imported(True, ["gitea:a", "gitea:b"]) == (True, ("gitea:a", "gitea:b"))
+    await team.tracker.edit(5, BOB, draft=False)
+    await team.tracker.request_review(5, BOB, ["ann"], ["gitea:a"])
+    assert await imported(True, ["gitea:a", "gitea:c"]) == (False, ("ann", "gitea:c"))
