@@ -237,6 +237,7 @@ class Node:
                 release=installed.release(),
                 view=cluster.view,
                 is_removed=cluster.is_removal_final,
+                before_removal=cluster.members.before_removal,
                 removed_since_ca=cluster.removed_since_ca,
                 users=mount_view(options),
                 writers=self._writers,

@@ -15,6 +15,8 @@ from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
 from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.retry import Retry
+from aspenfs.state_machine.types import add, exists, merge
 from aspenfs.stored.job import Diff, Restore
 from aspenfs.stored.reader import BackupState, Entry, StateReader, TreeSupport
 from aspenfs.vfs.tree import OpenFile
@@ -79,6 +81,36 @@ async def settle(resources: Resources) -> None:
     tree = resources.part(FilesTree)
     await tree.gate.sync()
     await tree.volume.delegations.ask_all()
+
+
+def has_lost_change(file: OpenFile) -> bool:
+    """Whether the next fsync(2) of a file reports a change that has failed after its return."""
+    return isinstance(file, OpenInode) and file.gate.find_error(file.ino, file.errors_seen) is not None
+
+
+def written_state(file: OpenFile) -> tuple[int, int] | None:
+    """Returns the ctime and size of a file, unless a write that has returned is buffered or lost."""
+    assert isinstance(file, OpenInode)
+    row = file.files.store.get(layout.inode_key(file.ino))
+    if row is None or file.gate.is_buffered(file.ino) or has_lost_change(file):
+        return None
+    inode = layout.unpack_inode(row.value)
+    return inode.ctime, inode.size
+
+
+async def settle_file(file: OpenFile) -> tuple[int, int]:
+    """Decides the writes to a file that another node has accepted or proposed: a new revision of its inode
+    keeps out those that have not landed. Returns its ctime and size after that.
+    """
+    assert isinstance(file, OpenInode)
+    volume, key, retry = file.files.volume, layout.inode_key(file.ino), Retry()
+    await file.gate.enter(file.ino)
+    while retry.attempt():
+        volume.opened(file.ino)
+        if (await volume.txn([exists(key)], [merge(key, add(layout.ALLOCATED, 0))])).succeeded:
+            inode = volume.opened(file.ino)
+            await file.gate.sync()
+            return inode.ctime, inode.size
 
 
 async def commit_file(file: OpenFile, *, uploads: bool) -> None:

@@ -22,7 +22,7 @@ from tests.support.mount import losses, residents
 from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster, Node
 from tests.support.mount.evaluating import Caller
-from tests.support.mount.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART
+from tests.support.mount.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART, STOP
 from tests.support.mount.mounting import sleeps_in
 from tests.support.mount.networks import usable_network
 from tests.support.sizes import cases, long_only, sized
@@ -146,27 +146,24 @@ def scene(unattached: Scene) -> Scene:
 
 def open_files(caller: Caller) -> Caller:
     """Opens a file for each row of the table in the caller's directory."""
-    for name in ("clean", "written", "synced", "closed", "flocked", "ranged", "unlinked", "moved", "taken"):
+    for name in ("clean", "written", "closed", "flocked", "ranged", "unlinked", "moved", "taken"):
         caller.prepare(f"{name} = new({name!r})")
     return caller.prepare(
         *("flock(flocked, LOCK_EX)", "lockf(ranged, LOCK_EX, 2)"),
         *("unlink('unlinked')", "rename('moved', 'moved.1')"),
-        *("put(written)", "put(synced)", "put(closed)"),
+        *("put(written)", "put(closed)"),
         "stat('.').st_ino, close(open('clean', O_RDONLY))",  # their answers follow those to the writes
     )
 
 
 def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
-    is_unsynced = column == DEATH or (column, tree) == (OWN_CRASH, "files")
-    loss, has_session = "EIO" if is_unsynced else "ok", column not in ENDS_SESSION
+    has_session, has_locks = column not in ENDS_SESSION, column != DISMISSAL
     found = {
-        name: caller(f"get({name})", f"put({name})", f"fsync({name})") for name in ("clean", "moved", "taken")
+        name: caller(f"get({name})", f"put({name})", f"fsync({name})")
+        for name in ("clean", "moved", "taken", "written")
     }
     found |= {
-        "written": caller("put(written)", "put(written)", "put(written)", "fsync(written)"),
-        "synced": caller("close(dup(synced))", "close(dup(synced))", "fsync(synced)", "fsync(synced)"),
         "closed": caller("close(closed)", "rename('closed', 'closed.1')"),
-        "reopened": caller(*[f"fsync(open('closed{'' if is_unsynced else '.1'}', O_RDONLY))"] * 2),
         "unlinked": caller("get(unlinked)", "put(unlinked) or fsync(unlinked)"),
         **{
             name: caller(f"put({name})", f"ftruncate({name}, 3)", f"put(open({name!r}, O_RDWR | O_SYNC))")
@@ -175,21 +172,18 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     }
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
-        "written": f"{loss} {loss} ok {loss}",
-        "synced": f"{loss} {loss} {loss} ok",
-        "closed": f"{loss} {loss}",
-        "reopened": f"{loss} ok",
+        "written": "new ok ok",
+        "closed": "ok ok",
         "unlinked": "old ok" if has_session else "ESTALE ESTALE",
-        **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_session else "EIO EIO EIO"),
+        **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_locks else "EIO EIO EIO"),
     }, tree
-    expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written"), "new")
-    expected |= {} if is_unsynced else {"synced": "new", "closed.1": "new"}
-    expected |= dict.fromkeys(("flocked", "ranged"), "new" if has_session else "old")
+    expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written", "closed.1"), "new")
+    expected |= dict.fromkeys(("flocked", "ranged"), "new" if has_locks else "old")
     stored = scene.other.sh(f"cd {tree}; grep '' {' '.join(expected)}")
     assert dict(line.split(":") for line in stored.split()) == expected, tree
-    if has_session:
+    if has_locks:
         assert scene.is_locked(f"{tree}/flocked")
-    elif column == DISMISSAL or IS_LONG:  # a dead member's locks last as long as its session
+    else:
         assert caller("flock(flocked, LOCK_EX)", "put(flocked)", "fsync(flocked)") == "ok ok ok"
 
 
@@ -206,6 +200,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     holder.prepare("f = new('files/wanted')", "flock(f, LOCK_EX)")
     interrupted, patient = scene.waiter("files/wanted"), scene.waiter("files/wanted")
 
+    assert column != OWN_CRASH or wait_for(lambda: not host.figure("uncommitted_bytes"), WAIT_S)
     with scene.busy(column), losses.reconnecting(scene.host):
         fault(scene)
 
@@ -218,11 +213,10 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     assert interrupted.interrupt() == "EINTR"
     assert not patient.has_result()
     holder.prepare("flock(f, LOCK_UN)")
-    if column != DEATH or IS_LONG:
-        assert patient.result() == "ok"
-        assert patient("flock(f, LOCK_UN)") == "ok"
-        assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
-    assert host.figure("lost_locks_total") == (4 if column in ENDS_SESSION else 0)
+    assert patient.result() == "ok"
+    assert patient("flock(f, LOCK_UN)") == "ok"
+    assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
+    assert host.figure("lost_locks_total") == (4 if column == DISMISSAL else 0)
     if column != OWN_RESTART:  # the draft, at least
         with pytest.raises(errors.Lost):
             host.call("sync")
@@ -234,7 +228,9 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
 USUAL: Final = {Scene.kill: DEATH, Scene.restart: RESTART}
 SLOW: Final = {
     **dict.fromkeys((Scene.pause, Scene.cut_from_majority, Scene.cut_from_client, Scene.crash), DEATH),
-    **dict.fromkeys((Scene.evict, Scene.unmount, Scene.seal, Scene.replace_export), DISMISSAL),
+    **dict.fromkeys((Scene.unmount, Scene.seal), STOP),
+    Scene.evict: DISMISSAL,
+    Scene.replace_export: OWN_RESTART,  # which loses nothing either
     Scene.restart_client: OWN_RESTART,
     Scene.crash_client: OWN_CRASH,
 }
@@ -258,8 +254,12 @@ def test_a_client_waits_for_the_restart_of_the_only_member() -> None:
 @long_only
 def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "flock(f, LOCK_EX)")
-    scene.pause()
-    assert caller("put(f)", "flock(f, LOCK_UN)", "fsync(f)") == "ok ok EIO"
+    scene.cluster.isolate(scene.host)
+    caller.prepare("put(f)").begin("flock(f, LOCK_UN)")
+    scene.evict()
+    scene.other.sh("flock files/a true")
+    scene.cluster.mend()
+    assert (caller.result(), caller("fsync(f)")) == ("ok", "EIO")
     assert scene.other.sh("cat files/a") == "old"
     scene.host.restart()
     assert "unsynced changes of 1 files, locks of 1" in scene.host.aspen("status", check=False).decode()
@@ -306,32 +306,39 @@ def test_a_secret_that_is_released_before_a_crashed_client_reconnects_is_not_sto
     assert scene.host.sh(f"cat {path}") == "old"
 
 
-def test_the_fsync_of_a_directory_reports_a_creation_that_may_be_lost(scene: Scene) -> None:
+def test_a_kill_loses_no_creation_truncation_or_write_that_has_returned(scene: Scene) -> None:
+    """git ignores the result of close(2) for the message of a commit, and reads it back."""
     caller = scene.caller(scene.host, "files").prepare(
-        *("mkdir('d')", "d = open('d', O_RDONLY)", "open('d/a', O_WRONLY | O_CREAT)", "fsync(d)"),
-        *("mkdir('e')", "e = open('e', O_RDONLY)", "open('e/a', O_WRONLY | O_CREAT)"),
+        *("close(new('message', b'first'))", "close(new('log'))", "top = open('.', O_RDONLY)"),
+        *("log = open('log', O_WRONLY | O_APPEND)", "made = open('made', O_WRONLY | O_CREAT)"),
+        "message = open('message', O_WRONLY | O_TRUNC)",
     )
+    scene.cut_from_majority()  # so it commits none of the writes
+    caller.prepare("[write(f, b'%d' % n) for n in range(3) for f in (message, log, made)]")
     scene.kill()
-    assert caller("fsync(d)", "fsync(e)", "fsync(e)") == "ok EIO ok"
+    assert caller("close(message)", "close(log)", "fsync(top)", "close(made)") == "ok ok ok ok"
+    assert scene.other.sh("cd files; grep -h '' message log made").split() == ["012", "old012", "012"]
 
 
 @long_only
-def test_a_loss_is_reported_through_every_descriptor_of_the_file(scene: Scene) -> None:
-    caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = open('a', O_RDWR)")
+def test_a_write_is_not_replayed_over_a_later_one_and_every_descriptor_reports_that(scene: Scene) -> None:
+    caller = scene.caller(scene.host, "files").prepare(
+        "f = new('a')", "g = open('a', O_RDWR)", "h = new('b')"
+    )
     scene.pause()
-    assert caller("put(f)") == "ok"
-    scene.host.wait_connected(but=scene.member)
-    assert caller("fsync(g)", "get(g)") == "ok new"  # it was repeated
-    with losses.reconnecting(scene.host):
-        assert caller("put(f, b'two')", "get(g)") == "ok two"
-        scene.cluster.mend()
-        scene.order[1].kill()
-    assert caller("fsync(g)", "fsync(g)") == "EIO ok"
-    assert caller("put(f)", "fsync(f)", "fsync(f)") == "EIO EIO ok"  # a write may only have been cut short
+    caller.prepare("put(f)", "put(h)")
+    scene.host.pause()
+    scene.kill()
+    scene.other.sh("printf two | tee files/a files/b")
+    scene.host.resume()
+    assert caller("fsync(g)", "fsync(g)", "get(g)") == "EIO ok two"
+    assert caller("put(f)", "put(f)", "put(f)", "fsync(f)", "fsync(f)") == "EIO EIO ok EIO ok"
+    assert caller("close(dup(h))", "close(h)", "rename('b', 'c')") == "EIO EIO EIO"
+    assert caller(*["fsync(open('b', O_RDONLY))"] * 2) == "EIO ok"
 
 
 @long_only
-def test_a_client_that_returns_to_a_member_does_not_trust_its_old_session(scene: Scene) -> None:
+def test_a_client_that_returns_to_a_member_has_the_locks_and_writes_of_the_time_between(scene: Scene) -> None:
     caller = scene.caller(scene.host, "files").prepare("f = new('a')", "g = new('b')")
     with losses.reconnecting(scene.host):
         scene.cut_from_client()
@@ -340,7 +347,8 @@ def test_a_client_that_returns_to_a_member_does_not_trust_its_old_session(scene:
     with losses.reconnecting(scene.host):
         scene.order[1].kill()
     assert scene.host.member() == scene.member.number
-    assert caller("put(f)", "fsync(g)") == "EIO EIO"
+    assert caller("put(f)", "fsync(g)", "get(g)") == "ok ok new"
+    assert scene.is_locked("files/a")
 
 
 @long_only

@@ -15,11 +15,12 @@ from tests.support.waiting import wait_for
 
 # The columns of the table.
 DEATH: Final = "the member dies or is cut off"
-DISMISSAL: Final = "the member is unmounted or evicts the client"
+STOP: Final = "the member is unmounted or sealed"
+DISMISSAL: Final = "the member evicts the client"
 RESTART: Final = "restart of the member"
 OWN_RESTART: Final = "restart of the client"
 OWN_CRASH: Final = "crash of the client"
-ENDS_SESSION: Final = (DEATH, DISMISSAL)
+ENDS_SESSION: Final = (DEATH, STOP, DISMISSAL)
 DEFERS: Final = [APPEND, WRITE]  # for `Job.defers`
 _LATE_S: Final = 0.1  # in which a killed daemon may still read a request
 
@@ -71,7 +72,7 @@ def excuse(failure: Failure, events: Iterable[Event]) -> str:
 
 def judged(told: Iterable[Any], events: list[Event]) -> Iterator[tuple[str, str]]:
     """Yields each error and wrong result that the programs have told, with its excuse or ""."""
-    has_session = all(event.column not in ENDS_SESSION for event in events)
+    has_session = all(event.column not in (DEATH, DISMISSAL) for event in events)
     for word, rest in told:
         if word == "failed":
             failure = Failure(*rest)

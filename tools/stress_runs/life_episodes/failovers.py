@@ -14,7 +14,16 @@ from typing import Final
 from tests.support.mount import losses, residents
 from tests.support.mount.clients import ClientHost
 from tests.support.mount.clusters import Node
-from tests.support.mount.losses import DEATH, DISMISSAL, ENDS_SESSION, OWN_CRASH, OWN_RESTART, RESTART, Event
+from tests.support.mount.losses import (
+    DEATH,
+    DISMISSAL,
+    ENDS_SESSION,
+    OWN_CRASH,
+    OWN_RESTART,
+    RESTART,
+    STOP,
+    Event,
+)
 from tests.support.waiting import wait_for
 from tools.stress_runs.life_episodes import takeovers
 from tools.stress_runs.life_episodes.files import load
@@ -101,7 +110,7 @@ def failover(world: World, rng: random.Random) -> None:
         [
             *((DEATH, one) for one in (member.kill, member.crash, member.pause)),
             (DEATH, lambda: world.cluster.isolate(member)),
-            (DISMISSAL, member.stop),
+            (STOP, member.stop),
             (DISMISSAL, lambda: member.aspen("client", "evict", f"c{host.number}")),
         ]
     )

@@ -77,6 +77,26 @@ class Export(NamedTuple):
         )
         return self._replace(snapshots_after=after if any(after) else ())
 
+    def covering(self, path: ExportPath) -> ExportPath | None:
+        """Returns the path that allows all that `path` does, if there is one."""
+        found = (one for one in self.reachable if is_within(path.path, one.path))
+        return next((one for one in found if one.is_writable >= path.is_writable), None)
+
+    def includes(self, former: "Export") -> bool:
+        """Whether it takes no right from the clients of `former`."""
+        shown = list(zip_longest(self.in_snapshots, self.snapshots_after))
+        return (
+            (self.uid, self.gid) == (former.uid, former.gid)
+            and self.trust >= former.trust
+            and all(map(self.covering, former.paths))
+            and all(
+                (since or 0) <= (before or 0)
+                for old, before in zip_longest(former.in_snapshots, former.snapshots_after)
+                for path, since in shown
+                if path == old
+            )
+        )
+
     @property
     def is_writable(self) -> bool:
         return any(path.is_writable for path in self.paths)

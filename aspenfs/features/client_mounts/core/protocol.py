@@ -9,7 +9,15 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.limits import KIB, MIB, NAME_BYTES_MAX, SESSION_TTL_MS, SYMLINK_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.limits import (
+    KIB,
+    LOCKS_MAX,
+    MIB,
+    NAME_BYTES_MAX,
+    SESSION_TTL_MS,
+    SYMLINK_BYTES_MAX,
+    XATTR_VALUE_BYTES_MAX,
+)
 
 MAGIC: Final = "aspen-client"
 VERSION: Final = 1
@@ -39,6 +47,7 @@ ABILITIES: Final = (
     "paths",  # the ticket of an exported path outweighs the number beside it; the notice MOVED
     "users",  # a call may end in its user; an entry's negative uid or gid is an inverted one of the client
     "values",  # O_DRAFT and the calls for whole values
+    "recovery",  # the calls recover, settle, reclaim, reclaimed and commit
     "inotify",  # the calls watch, unwatch and writers
 )
 
@@ -59,6 +68,8 @@ class Notice(IntEnum):
     CONTACT = 7  # addresses of the members, certificates of the CAs
     EXPIRY = 8  # seconds that the token of a client that logs in has left
     MOVED = 15  # number of the directory that an exported path of files/ has now or 0, the path's id
+    BEFORE = 12  # number; the number of a call that changes its bytes, and its ctime and size before that
+    WRITING = 13  # number, its ctime, and the one that this client's writes are about to give it
     WATCHED = 16  # index of a tree, a `Watched`, and the fields of that
 
 
@@ -139,6 +150,25 @@ class Goodbye(NamedTuple):
     returns: bool
     begun: tuple[int, ...]
     synced: tuple[int, ...] | None
+
+
+class Receipt(NamedTuple):
+    """What a session has done. `outcomes` has its last changes, and so all whose answer may be missing: the
+    call's number, the class of its error or "", and its result or the ticket of its inode. The changes
+    through the handles `synced` are committed.
+    """
+
+    outcomes: tuple[tuple[int, str, Any], ...]
+    synced: tuple[int, ...]
+
+
+class Recovered(NamedTuple):
+    """The result of `recover`: this member's id, the session's name, and the former one's receipt, if any."""
+
+    member: int
+    name: bytes
+    receipt: Any
+    is_clustered: bool
 
 
 _Check = Callable[[Any], bool]
@@ -250,11 +280,16 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "watch": _fields(_U63, _INODE, _U63, _is_flag),
     "unwatch": _fields(_array(_U63, ENTRIES_MAX)),
     "writers": _fields(_array(_fields(_U63, _bytes(NAME_BYTES_MAX), _U63), ENTRIES_MAX)),
+    "commit": _fields(_array(_HANDLE, ENTRIES_MAX)),
+    "recover": _fields(_bytes(ID_BYTES), _U64, _bytes(ID_BYTES)),
+    "settle": _fields(_HANDLE),
+    "reclaim": _fields(_HANDLE, _array(_array(_fields(_HANDLE, _LOCK), LOCKS_MAX), 2)),
+    "reclaimed": _fields(),
     "sync": _fields(),
     "detach": _fields(),
 }
 # A client does not wait for these. So the member begins no later call before they have ended.
-ORDERED: Final = frozenset({"write_behind", "reopen", "release", "discard", "forget", "detach"})
+ORDERED: Final = frozenset({"write_behind", "reopen", "release", "discard", "forget", "detach", "reclaimed"})
 # In files/ these may wait for an object store. So a restart does not wait for them, and they are repeated.
 SLOW: Final = frozenset({"open", "read", "flush", "fsync", "allocate", "copy"})
 LOCK_WAIT: Final = "wait_for_lock"

@@ -30,6 +30,8 @@ from aspenfs.features.client_mounts.service.permissions import (
 )
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
+from aspenfs.features.files.api import has_lost_change, settle_file
+from aspenfs.file_locks.parking import with_tag
 from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs import acl
 from aspenfs.vfs.filesystem import retry_refusal
@@ -605,6 +607,14 @@ class ClientCall:
         await self._session.add(handle, opened)
         if is_changed and not flags & os.O_ACCMODE:  # no FLUSH follows
             await self._commit()
+        elif is_changed and self._session.tag and known.path.tree == FILES:
+            try:  # a client can replay its writes, but not a creation or truncation before them
+                await self._member.files.tree.volume.delegations.wait_committed(known.ino)
+                if has_lost_change(target):
+                    raise errors.Lost("the file was not created or truncated")
+            except errors.AspenError:
+                await self._session.release(handle, stores=False)
+                raise
 
     async def reopen(self, reference: Reference, handle: int, flags: int) -> tuple[int, bytes] | None:
         """Goes on with a file that was opened in an earlier connection, which may have been to another
@@ -786,14 +796,11 @@ class ClientCall:
         if start > end or (is_flock and (start, end) != (0, END_MAX)):
             raise errors.InvalidArgument("not a range")
         lock = Lock(0, self._session.owner_of(owner), is_flock, is_exclusive, start, end, opened.fh, 0, 0)
-        return opened, self._session.scopes[opened.path.tree].tree, lock
+        return opened, self._session.scopes[opened.path.tree].tree, with_tag(lock, self._session.tag)
 
     async def lock(self, handle: int, fields: WireLock, waits: bool = False) -> None:
         opened, tree, lock = self._lock(handle, fields)
-        if not lock.is_flock and opened.flags & os.O_ACCMODE == (
-            os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
-        ):
-            raise errors.BadHandle("the file is not open for this kind of lock")
+        _check_kind(opened, lock)
         self._session.check_lock_room()
         await retry_refusal(self._coherence, partial(tree.lock, opened.ino, lock, waits=waits))
         if opened.is_released:  # while the call waited
@@ -830,6 +837,54 @@ class ClientCall:
         if opened.fh and (released := self._filesystem.closed(opened.fh, owner)) is not None:
             await released.wait()
 
+    # --- recovery ---
+
+    async def commit(self, handles: Sequence[int]) -> list[int]:
+        """Commits all changes so far, and returns those of the handles that have lost none."""
+        files = {handle: self._file(handle) for handle in handles if handle in self._session.handles}
+        await self.sync()
+        found = (self._cache.known.get(opened.number) for opened in files.values() if opened.fh)
+        await self._give_again(*filter(None, found))
+        return [handle for handle, one in files.items() if one.fh and not has_lost_change(one.target)]
+
+    async def recover(self, mount_id: bytes, member: int, name: bytes) -> protocol.Recovered:
+        return await self._member.recover(self._session, mount_id, member, name)
+
+    async def settle(self, handle: int) -> tuple[int, int]:
+        opened = self._writable(handle, 0)
+        if opened.path.tree != FILES:
+            raise errors.BadHandle("not a file of files/")
+        return await settle_file(opened.target)
+
+    async def reclaim(self, handle: int, choices: Sequence[Sequence[tuple[int, WireLock]]]) -> int | None:
+        """Takes the first choice of locks on a file that the client still has anywhere. Returns its index."""
+        session, (file, tree, _) = self._session, self._lock(handle, (0, False, False, 0, 0, 0))
+        if not session.tag:
+            raise errors.NoLocks("this session has not begun with a recovery")
+
+        def checked(handle: int, fields: WireLock) -> Lock:
+            opened, _, lock = self._lock(handle, fields)
+            if opened.number != file.number:
+                raise errors.BadHandle("a handle of another file")
+            _check_kind(opened, lock)
+            opened.pid = fields[-1]
+            return lock
+
+        tables = [tuple(checked(*one) for one in choice) for choice in choices]
+        session.check_lock_room()
+        changed_ns, number = (await tree.getattr(file.ino)).ctime_ns, file.ino
+        if file.path.tree == KV:
+            number = self._member.kv.tree.identify(file.ino)[1].locked_as
+        elif file.path.tree != FILES:
+            return 0  # a snapshot never changes
+        chosen = await self._member.files.tree.locks.reclaim(number, session.tag, tables, changed_ns)
+        session.note_locks(file, lambda _: () if chosen is None else tables[chosen])
+        return chosen
+
+    async def reclaimed(self) -> None:
+        if self._session.tag and self._member.has_locks:
+            await self._member.files.tree.locks.drop_unclaimed(self._session.tag, trio.lowlevel.checkpoint)
+
     # --- the session ---
 
     async def forget(self, numbers: Sequence[int]) -> None:
@@ -839,6 +894,7 @@ class ClientCall:
         await self._member.files.tree.gate.sync()
 
     async def detach(self) -> None:
+        self._session.outcomes = None  # nobody will ask for a receipt
         await self._session.close(self._session.take_all())
 
 
@@ -846,6 +902,13 @@ def _key(opened: Opened) -> KeyFile:
     if not isinstance(opened.target, KeyFile):
         raise errors.BadHandle("not an open key")
     return opened.target
+
+
+def _check_kind(opened: Opened, lock: Lock) -> None:
+    if not lock.is_flock and opened.flags & os.O_ACCMODE == (
+        os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
+    ):
+        raise errors.BadHandle("the file is not open for this kind of lock")
 
 
 def _check_regular(attr: Attr) -> None:

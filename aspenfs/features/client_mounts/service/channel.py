@@ -9,7 +9,6 @@ import logging
 import os
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -20,14 +19,15 @@ from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.client_mounts.core import protocol
-from aspenfs.features.client_mounts.core.export import FILES
+from aspenfs.features.client_mounts.core.export import FILES, SECRETS
 from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice, WireCall
 from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.features.client_mounts.service.throttle import Throttle
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
-from aspenfs.features.files.api import commit_file
+from aspenfs.features.client_mounts.service.write_marks import WriteMarks
+from aspenfs.features.client_mounts.tree.changes import WITH_INODE, is_change
 from aspenfs.limits import MIB, PEER_IDLE_MS, PEER_PING_MS, PROPOSAL_TIMEOUT_MS
 
 log = logging.getLogger(__name__)
@@ -56,8 +56,10 @@ class ClientChannel(PeerChannel):
         address: str,
         tasks: trio.Nursery,
         ended: Callable[["ClientChannel"], None],
+        marks: WriteMarks,
     ) -> None:
         super().__init__(stream)
+        self._marks = marks
         self.session, self.attach, self.address = session, attach, address
         self.cache, self._cursors = ClientCache(session, self.notify), Cursors()
         self._watched = WatchedInodes(session.member.changes, self.cache, self.notify)
@@ -71,6 +73,10 @@ class ClientChannel(PeerChannel):
         self._slow: set[trio.CancelScope] = set()  # of those, see `protocol.SLOW`
         self._changed = trio.Event()  # the queue, or the running calls
         self._alive_at, self._throttle = trio.current_time(), Throttle()
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._running)
 
     async def run(self) -> None:
         self._tasks.start_soon(self._dispatch)
@@ -177,14 +183,16 @@ class ClientChannel(PeerChannel):
                 continue
             call = self._queue.popleft()
             scope = self._running.setdefault(call.number, trio.CancelScope())
+            written = self._marks.begin(self.session, self.notify, call)
             if call.name in protocol.ORDERED:
-                await self._run(call, scope)
+                await self._run(call, scope, written)
             else:
-                self._tasks.start_soon(self._run, call, scope)
+                self._tasks.start_soon(self._run, call, scope, written)
             if self._queue:
                 await trio.lowlevel.checkpoint()
         self._watched.close()
         self.cache.close()
+        self._marks.forget(self.session)
         self._ended(self)
         self.is_idle.set()
 
@@ -198,9 +206,10 @@ class ClientChannel(PeerChannel):
             self._changed = trio.Event()
             await self._changed.wait()
 
-    async def _run(self, wire: WireCall, scope: trio.CancelScope) -> None:
+    async def _run(self, wire: WireCall, scope: trio.CancelScope, written: int) -> None:
         call = ClientCall(self.session, self.cache, self._cursors, self._watched, wire)
         outcome: Any = errors.WouldBlock("the wait was cancelled")
+        result = None
         if self._is_slow(wire):
             self._slow.add(scope)
         try:
@@ -214,6 +223,12 @@ class ClientChannel(PeerChannel):
         except Exception:
             log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
             outcome = errors.Lost("the member has failed at this call; its log has the cause")
+        if written:
+            self._marks.end(written)
+        if is_change(wire.name, wire.arguments) and not isinstance(outcome, ChangedSteps):
+            self._note_outcome(
+                wire, call, errors.OutcomeUnknown() if scope.cancelled_caught else outcome, result
+            )
         if unused := call.end():
             self._tasks.start_soon(self.session.close, unused)
         del self._running[wire.number]
@@ -225,6 +240,13 @@ class ClientChannel(PeerChannel):
         if not self.cause and not (self.is_leaving and scope.cancelled_caught):
             self._answer(wire.number, call, outcome)
             self._check_memory()
+
+    def _note_outcome(self, wire: WireCall, call: ClientCall, outcome: Any, result: Any) -> None:
+        if wire.name in WITH_INODE:  # a receipt is not sealed, and a secret's ticket has its path
+            tickets = (known.ticket for known, *_ in call.entries if known.path.tree != SECRETS)
+            result = next(tickets, None)
+        failure = _class_of(outcome) if isinstance(outcome, errors.AspenError) else ""
+        self.session.note_outcome(wire.number, failure, result)
 
     def _is_slow(self, wire: WireCall) -> bool:
         if wire.name in ("flush", "fsync"):
@@ -276,11 +298,10 @@ class ClientChannel(PeerChannel):
         with trio.move_on_after(_LAST_CALLS_S):
             while self._running:  # noqa: ASYNC110 – `_changed` belongs to the dispatcher
                 await trio.sleep(0.002)
-            for handle, opened in list(self.session.handles.items()) if syncs else ():
-                with suppress(errors.AspenError):
-                    if opened.fh and opened.is_changed:
-                        await commit_file(opened.target, uploads=not returns)
-                        synced.append(handle)
+            if syncs:
+                await self.session.commit(self.session.handles, synced, uploads=not returns)
+            if not (returns or self.session.may_reclaim):  # before the client can ask another member
+                await self.session.leave_locks(self.session.handles.values())
         await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
 
     async def _say(self, goodbye: Goodbye) -> None:
@@ -297,5 +318,8 @@ def _failure(error: errors.AspenError) -> dict[str, Any]:
         return {"name": "Stale", "message": "", "steps": error.indexes}
     if isinstance(error, errors.StorageError | errors.Diverged) and not isinstance(error, errors.Lost):
         log.error("clients: a call has failed: %s", error)
-    kind = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
-    return {"name": kind.__name__, "message": f"the member reports {kind.__name__}"}
+    return {"name": _class_of(error), "message": f"the member reports {_class_of(error)}"}
+
+
+def _class_of(error: errors.AspenError) -> str:
+    return next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__).__name__

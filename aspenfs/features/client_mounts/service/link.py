@@ -1,7 +1,8 @@
 """A client's link to the cluster: one connection at a time, to any member that admits it.
 
 Calls wait in a queue while there is no connection or too many are under way. When a connection ends, its
-unanswered calls go back to the front of the queue, except the changes that must not happen twice.
+unanswered calls go back to the front of the queue. The next one begins with a recovery (`tree/recovery.py`),
+which finds out which of them have run.
 """
 
 import contextlib
@@ -30,6 +31,7 @@ from aspenfs.features.client_mounts.core.export import Export
 from aspenfs.features.client_mounts.core.protocol import LOCK_WAIT, Attach, Attached, Goodbye, Notice
 from aspenfs.features.client_mounts.service import credentials_file, dial
 from aspenfs.features.client_mounts.service.login import ClientToken, log_out
+from aspenfs.features.client_mounts.tree.changes import is_change
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.host import installed
@@ -54,6 +56,7 @@ class Listener(Protocol):
     def accept(self, call: RemoteCall, entries: Sequence[Any]) -> None: ...
     def notice(self, kind: int, number: int = 0, value: Any = None, *later: Any) -> None: ...
     def connected(self, export: Export, kept: Collection[int], queued: Collection[int]) -> None: ...
+    async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]: ...
     def synced(self, numbers: Collection[int]) -> None: ...
     def drop_caches(self) -> None: ...
 
@@ -102,6 +105,12 @@ class _Pending:
         self.sent: trio.Event | None = None  # made by a caller who waits for that
 
 
+def _unknown_outcome(call: RemoteCall) -> errors.AspenError | None:
+    if call.is_in_doubt and not call.is_repeatable:
+        return errors.OutcomeUnknown(f"the member was lost during {call.name}, which may have happened")
+    return None
+
+
 class MemberLink:
     """Implements `tree.link.Link`. `facts` is a table that the daemon's successor inherits.
 
@@ -125,7 +134,12 @@ class MemberLink:
         self._queue: deque[_Pending] = deque()
         self._sent: dict[int, _Pending] = {}  # by order, which is the call's number too
         self._weight = self._lock_waits = 0
-        self._order = 1  # a successor's files count their inherited changes as the first call
+        self._first: deque[_Pending] = deque()  # the only ones that are sent during a recovery
+        self._is_recovering = False
+        # A successor's files count their inherited changes as the first call. No number is used twice.
+        facts["daemons"] = facts.get("daemons", -1) + 1
+        self._order: int = facts["daemons"] << 40 | 1
+        facts.setdefault("mount", random.SystemRandom().randbytes(protocol.ID_BYTES))
         self._pack = msgpack.Packer(default=self._reference).pack
         self.now_s: Callable[[], float] = trio.lowlevel.current_clock().current_time
         self.attached: Attached | None = None  # of the last connection
@@ -175,11 +189,26 @@ class MemberLink:
         if (error := self._why_not(call)) is not None:
             self._finish(pending, error)
         elif is_first:
-            self._queue.appendleft(pending)
+            self._first.append(pending)
+            self._send()
         else:
             self._queue.append(pending)
             self._send()
         return pending.over
+
+    def event(self) -> trio.Event:
+        return trio.Event()
+
+    def waiting(self) -> list[RemoteCall]:
+        return [pending.call for pending in self._queue]
+
+    def conclude(self, call: RemoteCall, error: errors.AspenError | None) -> None:
+        pending = next(one for one in self._queue if one.call is call)
+        self._queue.remove(pending)
+        self._finish(pending, error)
+
+    def repeat(self, call: RemoteCall) -> None:
+        self._queue.append(_Pending(call))
 
     def _why_not(self, call: RemoteCall) -> errors.AspenError | None:
         if self._connection is not None:
@@ -222,18 +251,19 @@ class MemberLink:
 
     def _send(self) -> None:
         connection = self._connection
-        while self._queue and connection is not None and not connection.cause:
-            call = self._queue[0].call
+        queue = self._first if self._is_recovering else self._queue
+        while queue and connection is not None and not connection.cause:
+            call = queue[0].call
             if call.name == LOCK_WAIT:
                 if self._lock_waits >= protocol.LOCK_WAITS_MAX:
-                    self._finish(self._queue.popleft(), errors.NoLocks("too many processes wait for locks"))
+                    self._finish(queue.popleft(), errors.NoLocks("too many processes wait for locks"))
                     continue
             elif (
                 len(self._sent) - self._lock_waits >= protocol.CALLS_MAX
                 or self._weight >= protocol.CALL_BYTES_MAX
             ):
                 return
-            pending = self._sent[call.order] = self._queue.popleft()
+            pending = self._sent[call.order] = queue.popleft()
             path = [
                 (above if isinstance(above, int) else above.number, name, below.number)
                 for above, name, below in call.path
@@ -273,7 +303,7 @@ class MemberLink:
             if (error := self._why_not(pending.call)) is None:
                 self._queue.append(pending)
             else:
-                self._finish(pending, error)
+                self._finish(pending, _unknown_outcome(pending.call) or error)
 
     # --- frames ---
 
@@ -466,43 +496,62 @@ class MemberLink:
             connection.stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         at = {"open": 1, "create": 2, "release": 0}  # where their handle is among the arguments
         queued = {one.call.arguments[at[one.call.name]] for one in self._queue if one.call.name in at}
-        waiting, self._queue = self._queue, deque()
+        self._is_recovering = True
         listener.connected(Export.from_fields(attached.export), set(attached.handles), queued)
-        for pending in waiting:
-            try:
-                if pending.call.check is not None:
-                    pending.call.check()
-                self._queue.append(pending)
-            except errors.AspenError as error:
-                self._finish(pending, error)
         self._connection = connection
-        self._send()
-        await connection.run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._recover, connection, listener)
+            await connection.run()
+            nursery.cancel_scope.cancel()
         self._connection, self.since_s = None, self.now_s()
         log.info("disconnected member=%s: %s", attached.member, connection.cause)
         self.failures[self.address] = connection.cause
         self._take_back(connection.goodbye, listener)
         return connection.goodbye
 
+    async def _recover(self, connection: _Connection, listener: Listener) -> None:
+        """Runs the recovery, and then sends the calls that have waited."""
+        facts, unnamed = self._facts, (0, b"")
+        try:
+            if self.knows("recovery"):
+                facts["named"] = await listener.recover(facts["mount"], facts.get("named", unnamed))
+            else:
+                facts["named"] = unnamed
+        except errors.AspenError as error:
+            await trio.sleep(_AGAIN_S)
+            connection.end(f"the session was not recovered: {error}")
+            return
+        waiting = sorted(self._queue, key=lambda pending: pending.call.order)
+        self._queue, self._first = self._first, deque()
+        for pending in waiting:
+            try:
+                if unknown := _unknown_outcome(pending.call):
+                    raise unknown
+                if pending.call.check is not None:
+                    pending.call.check()
+                pending.call.is_in_doubt = False
+                self._queue.append(pending)
+            except errors.AspenError as error:
+                self._finish(pending, error)
+        self._is_recovering = False
+        self._send()
+
     def _take_back(self, goodbye: Goodbye | None, listener: Listener) -> None:
-        """Queues the unanswered calls of an ended connection again, or fails them."""
+        """Queues the unanswered calls of an ended connection again."""
+        sent, self._sent, self._weight, self._lock_waits = self._sent, {}, 0, 0
+        self._first.clear()
+        if self._is_recovering:  # this member has seen none of the programs' calls
+            return
         if goodbye is not None and goodbye.synced is not None:
             listener.synced(set(goodbye.synced))
-        sent, self._sent, self._weight, self._lock_waits = self._sent, {}, 0, 0
-        again = []
         for order, pending in sent.items():
-            if pending.call.is_repeatable or (
-                goodbye is not None and order not in goodbye.begun and pending.call.name != LOCK_WAIT
-            ):
-                again.append(pending)
-            else:
-                self._finish(
-                    pending,
-                    errors.OutcomeUnknown(
-                        f"the member was lost during {pending.call.name}, which may have happened"
-                    ),
-                )
-        self._queue = deque(one for one in (*again, *self._queue) if one.call.name != "reopen")
+            pending.call.is_in_doubt = (
+                goodbye is None or order in goodbye.begun or pending.call.name == LOCK_WAIT
+            )
+        self._queue = deque(one for one in (*sent.values(), *self._queue) if one.call.name != "reopen")
+        for call in self.waiting():
+            if not is_change(call.name, call.arguments) and (error := _unknown_outcome(call)):
+                self.conclude(call, error)
 
     async def _reconnect(self, goodbye: Goodbye | None, has_files: Callable[[], bool]) -> None:
         """Tries until a member admits this client. Its session at the last member is worth waiting for."""

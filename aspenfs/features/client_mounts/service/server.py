@@ -4,9 +4,10 @@ A connection's calls are in `channel.py`, its open files in `session.py`, export
 """
 
 import hashlib
+import hmac
 import logging
 import random
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -30,17 +31,22 @@ from aspenfs.features.client_mounts.core.protocol import (
     LoginAnswer,
     LoginRequest,
     Notice,
+    Receipt,
+    Recovered,
 )
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.channel import ClientChannel
 from aspenfs.features.client_mounts.service.directories import ExportedDirectories
+from aspenfs.features.client_mounts.service.receipts import Receipts
 from aspenfs.features.client_mounts.service.registry import Grant, Registry
-from aspenfs.features.client_mounts.service.session import Member, Session
+from aspenfs.features.client_mounts.service.session import Member, Opened, Session
+from aspenfs.features.client_mounts.service.write_marks import WriteMarks
 from aspenfs.features.files import api as files
 from aspenfs.features.kv import api as kv
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.api import SecretsTree
 from aspenfs.features.snapshots.api import SnapshotsTree
+from aspenfs.file_locks.parking import make_tag
 from aspenfs.host.periodic import repeat
 from aspenfs.limits import KIB, PEER_IDLE_MS
 from aspenfs.vfs.coherence import Coherence
@@ -52,6 +58,8 @@ TOKEN_SESSIONS_MAX: Final = 256  # of one holder on one member, so that it canno
 CHECK_S: Final = rechecks.PERIOD_S
 _CERTIFICATE_ROUNDS: Final = 2  # of rechecks, for one check of each certificate
 _EXPIRY_S: Final = 2.0  # that the first writing client waits for the member's kernel to drop old names
+_HAND_OVER, _LEAVE = "clients.hand_over", "clients.leave"  # requests of other members
+_ENDING_S: Final = 8.0  # for a member to end sessions in order
 _UNSENT_BYTES: Final = 256 * KIB
 
 
@@ -76,6 +84,7 @@ class ClientServer:
             filesystem.inodes.table("exports.handles"),
             resources.has_network,
             ChangeFeed(resources.store, filesystem.fronts, trees, resources.writers),
+            self._recover,
         )
         self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
         self._directories = ExportedDirectories(self.member.files, filesystem.inodes)
@@ -90,6 +99,15 @@ class ClientServer:
         self._access = resources.part(AccessCore)
         self._connected = OpenSession(self._check_channels, self._send_elsewhere)  # stands for all channels
         self._rounds, self._certificates_due = 0, trio.Event()
+        # By key: the name, the tag, and after an orderly end the outcomes.
+        self._recoverable = filesystem.inodes.table("exports.recovery")
+        self._receipts, self._marks = Receipts(resources.store), WriteMarks(self.member.files)
+        self._endings: dict[Session, trio.Event] = {}
+        self._refuses_until = float("-inf")  # since this member is about to be removed
+        if resources.peers is not None:
+            resources.peers.handle(_HAND_OVER, self._hand_over)
+            resources.peers.handle(_LEAVE, self._prepare_removal)
+            resources.before_removal.insert(0, partial(self._ask, kind=_LEAVE))
         port.accept_clients(self._greeted)
 
     async def run(self) -> None:
@@ -97,6 +115,11 @@ class ClientServer:
         for key, (salt, revision) in self._records.items():
             self._sessions[key] = Session(self.member, key, salt, revision)
             self._ends_at[key] = trio.current_time() + SESSION_S
+        for key, (name, tag, outcomes) in list(self._recoverable.items()):
+            del self._recoverable[key]
+            if (session := self._sessions.get(key)) is not None:
+                session.name, session.tag, _ = self._recoverable[key] = name, tag, None
+                session.outcomes = None if outcomes is None else deque(outcomes)
         for (key, handle), record in list(self.member.records.items()):
             if not self._sessions[key].inherit(handle, record):
                 del self.member.records[key, handle]
@@ -157,7 +180,8 @@ class ClientServer:
         session.admit(grant, host)
         session.names_users = "users" in attach.abilities
         assert self._tasks is not None
-        channel = self._channels[key] = ClientChannel(stream, session, attach, host, self._tasks, self._ended)
+        channel = ClientChannel(stream, session, attach, host, self._tasks, self._ended, self._marks)
+        self._channels[key], session.may_reclaim = channel, True
         self._access.sessions.add(self._connected)
         self._ends_at.pop(key, None)
         self._renews_at.setdefault(key, 0.0)
@@ -199,11 +223,14 @@ class ClientServer:
             if (former := self._channels.get(key)) is not None:
                 former.end("the client has connected again")
                 await former.is_idle.wait()
-            elif session is not None and session.revision != grant.stored.revision:
-                self._end(key)
-            else:
+            elif session is None or session.revision == grant.stored.revision:
                 break
-        if self._is_stopping:
+            elif session.widen(grant):
+                self._records[key] = session.salt, session.revision
+            else:
+                session.may_reclaim = not session.is_narrowed_by(grant)
+                await self._end(key).wait()
+        if self._is_stopping or trio.current_time() < self._refuses_until:
             raise errors.Busy("this member is stopping")
         if session is None:
             own = sum(one.is_admitted and one.grant.holder == grant.holder for one in self._sessions.values())
@@ -227,6 +254,47 @@ class ClientServer:
         )
         found = list(dict.fromkeys(address for _, _, address in ranked))[:ADDRESSES_MAX]
         return tuple(sorted(found)), tuple(self.port.authorities())
+
+    # --- recovery ---
+
+    async def _recover(self, session: Session, mount_id: bytes, member: int, name: bytes) -> Recovered:
+        """Gives a session its name and its tag, and fetches the receipt of the session `name` at `member`."""
+        store, grant = self.resources.store, session.grant
+        if not session.name:
+            session.name = self.member.secrets.core.entropy.random_bytes(protocol.ID_BYTES)
+            identity = b"locks\0%b %b" % (mount_id.hex().encode(), grant.holder.encode())
+            session.tag = make_tag(hmac.digest(grant.stored.key, identity, "sha256"))
+            self._recoverable[session.key] = session.name, session.tag, None
+        for ending in [over for one, over in self._endings.items() if one.tag == session.tag]:
+            await ending.wait()
+        if name == session.name:
+            receipt = None if session.outcomes is None else Receipt(tuple(session.outcomes), ())
+        else:
+            if name and self._receipts.find(name) is None:
+                await (self._hand_over(0, name) if member == store.node_id else self._ask(member, body=name))
+                await store.barrier()
+            receipt = self._receipts.find(name)
+        return Recovered(store.node_id, session.name, receipt, not store.is_only_member)
+
+    async def _ask(self, member: int, kind: str = _HAND_OVER, body: Any = None) -> None:
+        if self.resources.peers is not None:
+            with suppress(errors.AspenError):  # it is dead, or of an older release
+                await self.resources.peers.request(member, kind, body, timeout_s=_ENDING_S)
+
+    async def _hand_over(self, sender: int, name: bytes) -> None:
+        """Ends a session whose client has another one. Returns when its receipt is stored."""
+        with trio.move_on_after(_ENDING_S):
+            await self._is_running.wait()
+            for session in [one for one in (*self._sessions.values(), *self._endings) if one.name == name]:
+                while self._sessions.get(session.key) is session:
+                    if (channel := self._channels.get(session.key)) is not None:
+                        channel.end("the client has gone on elsewhere")
+                        await channel.is_idle.wait()
+                    else:
+                        session.may_reclaim = True  # if its token had ended, it has logged in again
+                        self._end(session.key)
+                if session in self._endings:
+                    await self._endings[session].wait()
 
     # --- tokens ---
 
@@ -258,10 +326,13 @@ class ClientServer:
         except errors.AccessDenied as error:
             self._refuse(channel, attach, error)
         except errors.AspenError as error:
-            self._leave(channel, str(error))
+            self._leave(channel, str(error), may_reclaim=True)
         else:
-            if grant.stored.revision != channel.session.revision:
-                self._leave(channel, "the export was changed")
+            is_changed = grant.stored.revision != channel.session.revision
+            if is_changed and channel.session.is_narrowed_by(grant):
+                self._leave(channel, "the export was narrowed", may_reclaim=False)
+            elif is_changed:
+                self._keep_waiting(channel, "the export was changed")
             elif trio.current_time() >= self._renews_at.get(key, float("inf")):
                 assert self._tasks is not None
                 self._tasks.start_soon(self._renew, key, channel.session.grant)
@@ -285,9 +356,9 @@ class ClientServer:
         if channel.attach is not attach:
             return
         self._counts["revoked_total"] += not channel.is_leaving
+        channel.session.may_reclaim = False
         if attach.method:  # the session waits for its next login
-            assert self._tasks is not None
-            self._tasks.start_soon(partial(channel.leave, str(error), returns=True, syncs=True))
+            self._keep_waiting(channel, str(error))
         else:
             self._evict(channel, str(error), error)
 
@@ -309,8 +380,14 @@ class ClientServer:
 
     # --- ending ---
 
-    def _leave(self, channel: ClientChannel, cause: str) -> None:
+    def _keep_waiting(self, channel: ClientChannel, cause: str) -> None:
+        """Ends a connection in order, and keeps its session for the next one."""
         assert self._tasks is not None
+        self._tasks.start_soon(partial(channel.leave, cause, returns=True, syncs=True))
+
+    def _leave(self, channel: ClientChannel, cause: str, *, may_reclaim: bool) -> None:
+        assert self._tasks is not None
+        channel.session.may_reclaim &= may_reclaim
         channel.has_detached = True
         self._tasks.start_soon(partial(channel.leave, cause, returns=False, syncs=True))
 
@@ -323,8 +400,9 @@ class ClientServer:
         found = {key: row for key, row in self._rows().items() if which in (row["client"], row["id"])}
         for key in found:
             if key in self._channels:
-                self._leave(self._channels[key], "an administrator has evicted it")
+                self._leave(self._channels[key], "an administrator has evicted it", may_reclaim=False)
             else:
+                self._sessions[key].may_reclaim = False
                 self._end(key)
         self._counts["evicted_total"] += len(found)
         return list(found.values())
@@ -344,26 +422,60 @@ class ClientServer:
     async def _expire(self) -> None:
         for key in [key for key, end in self._ends_at.items() if end <= trio.current_time()]:
             self._counts["expired_total"] += 1
-            self._end(key)
+            self._end(key, has_grace=False)
 
-    def _end(self, key: bytes) -> None:
+    def _end(self, key: bytes, *, has_grace: bool = True) -> trio.Event:
+        """Ends a session without a connection. The event is set when its files are closed."""
         session = self._sessions.pop(key)
         self._ends_at.pop(key, None)
         self._renews_at.pop(key, None)
         assert self._tasks is not None
-        self._tasks.start_soon(session.close, session.take_all())
+        self._endings[session] = trio.Event()
+        self._tasks.start_soon(self._close, session, dict(session.handles), has_grace)
+        session.take_all()
         del self._records[key]
+        self._recoverable.pop(key, None)
+        return self._endings[session]
+
+    async def _close(self, session: Session, opened: Mapping[int, Opened], has_grace: bool) -> None:
+        synced: list[int] = []
+        may_write = not session.is_admitted or session.grant.stored.export.is_writable
+        await session.leave_locks(opened.values(), has_grace=has_grace)
+        if session.name and session.outcomes is not None and may_write:
+            with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client then has none
+                await session.commit(opened, synced, uploads=False)
+                await self._receipts.keep(session.name, Receipt(tuple(session.outcomes), tuple(synced)))
+        await session.close(opened.values())
+        self._endings.pop(session).set()
 
     async def drain(self, hands_over: bool) -> None:
         """Sends all clients away in order. For a successor their sessions stay."""
         self._is_stopping = True
-        cause = "the member is restarting" if hands_over else "the member has stopped"
+        await self._send_away(
+            "the member is restarting" if hands_over else "the member has stopped", hands_over
+        )
+        for key, session in self._sessions.items():
+            is_busy = key in self._channels and self._channels[key].is_busy
+            if session.name and session.outcomes is not None and not is_busy:
+                self._recoverable[key] = session.name, session.tag, tuple(session.outcomes)
+
+    async def _prepare_removal(self, sender: int, body: object) -> None:
+        self._refuses_until = trio.current_time() + SESSION_S
+        with trio.CancelScope(shield=True):
+            await self._send_away("the member is being removed", returns=False)
+
+    async def _send_away(self, cause: str, returns: bool) -> None:
         async with trio.open_nursery() as nursery:
             for channel in self._channels.values():
-                nursery.start_soon(partial(channel.leave, cause, returns=hands_over, syncs=True))
-        if not hands_over:
-            for session in list(self._sessions.values()):
-                await session.close(session.take_all())
+                channel.has_detached |= not returns
+                nursery.start_soon(partial(channel.leave, cause, returns=returns, syncs=True))
+        for key in () if returns else self._sessions.keys() - self._channels.keys():
+            self._end(key)
+        with trio.move_on_after(_ENDING_S / 4 if returns else _ENDING_S):
+            for channel in list(self._channels.values()):
+                await channel.is_idle.wait()
+            for ending in list(self._endings.values()):
+                await ending.wait()
 
     # --- status ---
 

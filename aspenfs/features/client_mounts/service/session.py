@@ -7,20 +7,21 @@ daemon's successor inherits. What a client has cached belongs to a connection (`
 
 import hashlib
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+import os
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors, limits
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
-from aspenfs.features.client_mounts.core.protocol import ino_of
+from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, Recovered, ino_of
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
-from aspenfs.features.files.api import FilesScope
+from aspenfs.features.files.api import FilesScope, commit_file
 from aspenfs.features.kv.api import KvScope
 from aspenfs.features.secrets.api import SecretsScope, SecretsTree, SecretWriter
 from aspenfs.features.snapshots.api import SnapshotsScope, SnapshotsTree
@@ -56,6 +57,7 @@ class Member(NamedTuple):
     records: dict[tuple[bytes, int], Any]
     has_locks: bool  # otherwise the member's kernel keeps its locks to itself
     changes: ChangeFeed
+    recover: Callable[["Session", bytes, int, bytes], Awaitable[Recovered]]
 
 
 @dataclass(slots=True)
@@ -83,6 +85,9 @@ class Opened:
 class Session:
     """One client mount, as its member knows it. `salt` keeps its lock owners apart from all others, and
     `revision` is that of the export's row. A session that was inherited has no grant until `admit`.
+
+    It has a `name`, and its locks have a `tag`, once its client has called `recover`. `outcomes` is as in
+    `Receipt`, or None after a crash.
     """
 
     grant: Grant
@@ -97,6 +102,8 @@ class Session:
         self.handles: dict[int, Opened] = {}
         self.open_counts = Counter[int]()  # by number
         self.is_admitted = False
+        self.name, self.tag, self.may_reclaim = b"", 0, True
+        self.outcomes: deque[tuple[int, str, Any]] | None = deque()
         self._opening = 0  # calls under way that will add a handle
         self._locks: dict[int, Table] = {}  # that it holds, by number; only for their count
         self._lock_count = 0
@@ -114,6 +121,33 @@ class Session:
             self._secrets = SecretsScope(tree, export, self.user)
         self.scopes = member.files, member.kv, self._secrets, SnapshotsScope(member.snapshots, export)
         self.is_admitted = True
+
+    def is_narrowed_by(self, grant: Grant) -> bool:
+        if not self.is_admitted:  # its files are opened again, under the new rights
+            return False
+        old, new = self.grant.stored, grant.stored
+        return old.key != new.key or not new.export.includes(old.export)
+
+    def widen(self, grant: Grant) -> bool:
+        """Keeps the open files under a changed export. Returns False if the session must end instead."""
+        if not self.is_admitted or self.is_narrowed_by(grant):
+            return False
+        old, new = self.grant.stored, grant.stored
+        if (old.owner, old.export.has_environment) != (new.owner, new.export.has_environment):
+            return False  # it needs another tree of secrets
+        self.revision = new.revision
+        for handle, opened in self.handles.items():
+            opened.path = new.export.covering(opened.path) or opened.path
+            if opened.fh:
+                self.member.records[self.key, handle] = opened.fh, opened.path, opened.number, opened.flags
+        return True
+
+    def note_outcome(self, number: int, failure: str, value: Any) -> None:
+        """Answers arrive in order, so those that a client lacks are among the last CALLS_MAX."""
+        self.outcomes = self.outcomes or deque()
+        self.outcomes.append((number, failure, value))
+        if len(self.outcomes) > CALLS_MAX:
+            self.outcomes.popleft()
 
     def owner_of(self, owner: int) -> int:
         """Returns the member's id for a lock owner of the client's kernel."""
@@ -212,6 +246,21 @@ class Session:
             await self.member.filesystem.release(opened.fh)
         else:
             await _close_secret(opened.target, stores=stores)
+
+    async def commit(self, files: Mapping[int, Opened], synced: list[int], *, uploads: bool) -> None:
+        """Commits the changes through files, and adds the handle of each that has lost none to `synced`."""
+        for handle, opened in list(files.items()):
+            with suppress(errors.AspenError):
+                if opened.fh and opened.flags & os.O_ACCMODE:
+                    if opened.is_changed:
+                        await commit_file(opened.target, uploads=uploads)
+                    synced.append(handle)
+
+    async def leave_locks(self, files: Iterable[Opened], *, has_grace: bool = True) -> None:
+        """Parks the locks of files for the client's next session, or releases them without `may_reclaim`."""
+        if self.tag:
+            locks, handles = self.member.files.tree.locks, {opened.fh for opened in files}
+            await locks.depart(self.tag, handles, parks=self.may_reclaim, has_grace=has_grace)
 
     def take_all(self) -> list[Opened]:
         """Removes all open files from the session and from the ledger, for `close`."""

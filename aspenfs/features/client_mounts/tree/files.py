@@ -1,33 +1,42 @@
 """The open files of a client and their locks, and what becomes of them when the connection changes.
 
 A write to files/ returns when it is on its way, and its error is reported by a later write, fsync(2) or
-close(2). When a member no longer has a handle, the changes through it that were not synced count as lost, and
-so do its locks (the table in docs/clients.md).
+close(2). Its bytes are kept until their commit, for `recovery.py`. What that cannot restore counts as lost
+(the table in docs/clients.md).
 """
 
 import errno
 import logging
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, SECRETS
-from aspenfs.features.client_mounts.core.protocol import CONTENT_BYTES_MAX, DATA_BYTES_MAX, LOCK_WAIT
+from aspenfs.features.client_mounts.core.protocol import (
+    CONTENT_BYTES_MAX,
+    DATA_BYTES_MAX,
+    ENTRIES_MAX,
+    LOCK_WAIT,
+)
+from aspenfs.features.client_mounts.tree.changes import WRITES
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
+from aspenfs.features.client_mounts.tree.kept_writes import KeptWrites
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall
-from aspenfs.limits import FILE_BYTES_MAX, LOST_INODES_MAX
+from aspenfs.features.client_mounts.tree.uploads import UploadWindow
+from aspenfs.limits import FILE_BYTES_MAX, LOST_INODES_MAX, MIB
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.ledger import Tables
-from aspenfs.vfs.lock_table import Lock, Table, same_owner, with_lock, without_range
+from aspenfs.vfs.lock_table import END_MAX, Lock, Table, blocking_locks, same_owner, with_lock, without_range
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 log = logging.getLogger(__name__)
 
 _CONTENTS_MAX: Final = 128  # open files that keep the content that came with their open
+KEPT_BYTES_MAX: Final = 32 * MIB  # of uncommitted writes; a commit begins at a quarter of that
 _CHANGES_LOST: Final = "changes of this file were not synced when its member was lost, and may be lost too"
 
 
@@ -45,7 +54,8 @@ class RemoteFiles:
         self.with_content: dict[RemoteFile, None] = {}  # oldest first
         self._facts = table("client.files")
         self.held: dict[tuple[int, int], Table] = table("client.locks", _decode)  # by tree and inode
-        # Lost exclusive locks that their owners have not released. They keep all writes from the file.
+        # Lost locks that their owners have not released. They still exclude the other processes of this
+        # client, and the exclusive ones keep all writes from the file.
         self.forfeited: dict[tuple[int, int], Table] = table("client.forfeited", _decode)
         self._last_number: int = self._facts.get("generation", 0) << 40
         self._facts["generation"] = self._facts.get("generation", 0) + 1
@@ -55,6 +65,13 @@ class RemoteFiles:
         self._lost_inodes: dict[tuple[int, int], bool] = dict(inodes)
         self._sync_errors: dict[int, errors.AspenError] = dict.fromkeys(numbers, errors.Lost(_CHANGES_LOST))
         self._is_record_old = False
+        self.moved: dict[int, None] = table("client.moved")  # the handles that a recovery has yet to restore
+        self.is_clustered = False  # then the member has committed a creation or truncation by its answer
+        self.kept: dict[RemoteInode, KeptWrites] = {}
+        self.kept_bytes, self.uploads = 0, UploadWindow(link.now_s)
+        self.uncommitted: dict[RemoteFile, bool] = {}  # no commit is asked for; True since the last sweep
+        self._committing: dict[RemoteCall, Signal] = {}
+        self._lock_changed = link.event()
 
     def new_number(self) -> int:
         self._last_number += 1
@@ -73,6 +90,8 @@ class RemoteFiles:
 
     def remove(self, file: "RemoteFile") -> None:
         del self.by_number[file.number]
+        self.uncommitted.pop(file, None)
+        self.drop_kept(file, file.changed_by, has_landed=False)
         self._sync_errors.pop(file.number, None)
         self.with_content.pop(file, None)
         self.by_inode[file.inode].remove(file)
@@ -151,25 +170,96 @@ class RemoteFiles:
             self._facts["errors"] = tuple(self._lost_inodes.items()), tuple(self._sync_errors), self._has_loss
             self._is_record_old = False
 
+    # --- writes that are not committed ---
+
+    def keep(self, inode: RemoteInode, call: RemoteCall) -> None:
+        if is_first := inode not in self.kept:
+            self.kept[inode] = KeptWrites(self._count_kept)
+        self.kept[inode].add(call)
+        if is_first and inode.attr is not None:
+            self.kept[inode].before(call.order, inode.attr.ctime_ns, inode.attr.size)
+
+    def _count_kept(self, change: int) -> None:
+        self.kept_bytes += change
+
+    def drop_kept(self, file: "RemoteFile", last: int, *, has_landed: bool, first: int = 0) -> None:
+        """Drops the writes through a file whose order is from `first` to `last`."""
+        if (kept := self.kept.get(file.inode)) is not None:
+            for call, _ in list(kept.calls.values()):
+                if first <= call.order <= last and call.arguments[0] == file.number:
+                    kept.drop(call.order, has_landed=has_landed)
+            if not kept.calls:
+                del self.kept[file.inode]
+
+    async def wait_for_room(self) -> None:
+        """Waits until another write may be sent and kept."""
+        if self.kept_bytes > KEPT_BYTES_MAX // 4 and not self._committing:
+            self.commit()
+        if self.kept_bytes > KEPT_BYTES_MAX and self._committing:
+            await next(iter(self._committing.values())).wait()
+        await self.uploads.wait_for_room()
+
+    def commit(self, *, only_old: bool = False) -> None:
+        """Asks the member to commit the changed files; with `only_old`, those that the last call has left."""
+        if not self.link.is_responsive or not self.link.knows("recovery") or (only_old and self._committing):
+            return
+        due = [file for file, is_old in self.uncommitted.items() if is_old or not only_old]
+        self.uncommitted = dict.fromkeys(self.uncommitted.keys() - set(due), True)
+        for start in range(0, len(due), ENTRIES_MAX):
+            some = {file: file.last_in_order(file.changed_by) for file in due[start : start + ENTRIES_MAX]}
+            call = RemoteCall("commit", ([file.number for file in some],), is_repeatable=False)
+            call.check, call.done = self._check_recovery, partial(self._commit_ended, some)
+            self._committing[call] = self.link.start(call)
+
+    def _check_recovery(self) -> None:
+        if not self.link.knows("recovery"):
+            raise errors.UpgradeNeeded("this member reports no commits")
+
+    def _commit_ended(self, orders: dict["RemoteFile", int], call: RemoteCall) -> None:
+        del self._committing[call]
+        for file, order in orders.items():
+            if file.number not in self.by_number:
+                continue
+            if file.number in (call.result or ()):
+                file.note_synced(order)
+            elif not isinstance(call.error, errors.ClusterError):  # the member reports this loss
+                file.unkept_by = max(file.unkept_by, order)
+                self.drop_kept(file, order, has_landed=False)
+                continue
+            if file.changed_by > file.synced_by:
+                self.uncommitted.setdefault(file, False)
+
     # --- another connection ---
+
+    def committed(self, numbers: Collection[int]) -> None:
+        """Records that a member has committed all changes that it has accepted through these files."""
+        for file in self.by_number.values():
+            if file.number in numbers and file.is_unsynced:
+                file.note_synced(file.last_in_order(file.accepted_by, is_running=False))
 
     def synced(self, numbers: Collection[int]) -> None:
         """Records that a member has left in order, and committed the changes of these files alone."""
-        for file in self.by_number.values():
-            if file.number in numbers:
-                file.synced_by = file.accepted_by
-            elif file.is_unsynced:
-                file.lose_changes()
+        self.committed(numbers)
+        if not self.link.knows("recovery"):
+            for file in self.by_number.values():
+                if file.is_unsynced and file.number not in numbers:
+                    file.lose_changes()
 
-    def resume(self, kept: Collection[int], queued: Collection[int]) -> None:
+    def resume(self, kept: Collection[int], queued: Collection[int], *, may_reclaim: bool = True) -> None:
         """Opens all files at a new connection's member, which still has the handles `kept`. The calls that
         open or release the handles `queued` will be repeated.
         """
-        for file in reversed(self.by_number.values()):
-            if file.number not in kept:
-                self._lose_locks(file)
-                if file.is_unsynced:
-                    file.lose_changes()
+        recovers, self.is_clustered = self.link.knows("recovery"), False
+        for file in self.by_number.values():
+            if file.number not in kept or file.number in self.moved:
+                if not (recovers and may_reclaim):
+                    self.lose_locks(file)
+                if recovers:
+                    self.moved[file.number] = None
+                else:
+                    self.moved.pop(file.number, None)
+                    if file.is_unsynced:
+                        file.lose_changes()
             if file.end is None:
                 arguments = file.inode, file.number, file.flags
                 self.link.start(RemoteCall("reopen", arguments, done=file.reopened), is_first=True)
@@ -178,11 +268,11 @@ class RemoteFiles:
             if not (is_open or number in queued):
                 self.link.start(RemoteCall("discard", (number,)), is_first=True)
 
-    def _lose_locks(self, file: "RemoteFile") -> None:
+    def lose_locks(self, file: "RemoteFile") -> None:
         key = file.key
         if lost := [lock for lock in self.held.get(key, ()) if lock.handle == file.number]:
             _change(self.held, key, lambda table: tuple(lock for lock in table if lock not in lost))
-            _change(self.forfeited, key, lambda table: (*table, *(one for one in lost if one.is_exclusive)))
+            _change(self.forfeited, key, lambda table: (*table, *lost))
             for other in self.by_inode[file.inode]:
                 other.set_lock_lost(True)
             self.note_loss("locks", file.inode)
@@ -201,21 +291,50 @@ class RemoteFiles:
 
     def check_forfeited(self, inode: RemoteInode) -> None:
         key = inode.table.tree, inode.ino
-        if key in self.forfeited and not any(lock.is_exclusive for lock in self.held.get(key, ())):
+        lost, held = (any(one.is_exclusive for one in t.get(key, ())) for t in (self.forfeited, self.held))
+        if lost and not held:
             raise errors.LockLost("a process still relies on a lock of this file that was lost with a member")
 
     async def lock(self, inode: RemoteInode, wanted: Lock, *, waits: bool) -> None:
         file = self._file(inode, wanted.handle)
+        replaced = partial(without_range, owner=wanted, start=wanted.start, end=wanted.end)
 
         def done(call: RemoteCall) -> None:
             if call.error is None:
                 _change(self.held, file.key, partial(with_lock, wanted=wanted._replace(handle=file.number)))
-                _change(self.forfeited, file.key, lambda table: _without(table, partial(same_owner, wanted)))
+                _change(self.forfeited, file.key, replaced)
+                self._wake_waiters()
+            elif wanted.is_flock and isinstance(call.error, errors.WouldBlock):  # as on Linux
+                self.change_locks(file, replaced)
 
-        try:
-            await file.call(LOCK_WAIT if waits else "lock", _fields(wanted), done=done)
-        except errors.NoQuorum as error:
-            raise errors.NoLocks(str(error)) from None
+        def check() -> None:
+            lost = self.forfeited.get(file.key, ())
+            if any(same_owner(lock, wanted) for lock in replaced(lost)):
+                raise errors.LockLost("this process still relies on another range, which was lost")
+            if blocking_locks(lost, wanted):
+                if wanted.is_flock:
+                    _change(self.forfeited, file.key, replaced)
+                elif any(same_owner(lock, wanted) for lock in lost):  # two such waits would never end
+                    raise errors.LockLost("the lock that this process strengthens was lost")
+                raise errors.WouldBlock("another process of this client relies on a lock that was lost")
+
+        while True:
+            try:
+                check()
+                await file.call(LOCK_WAIT if waits else "lock", lock_fields(wanted), check=check, done=done)
+                return
+            except errors.NoQuorum as error:
+                raise errors.NoLocks(str(error)) from None
+            except errors.WouldBlock:
+                self._wake_waiters()
+                if not waits:
+                    raise
+            while blocking_locks(self.forfeited.get(file.key, ()), wanted):
+                await self._lock_changed.wait()
+
+    def _wake_waiters(self) -> None:
+        self._lock_changed.set()
+        self._lock_changed = self.link.event()
 
     async def unlock(self, inode: RemoteInode, owner: Lock) -> None:
         """Releases a range. It counts as locked until the answer, so that a write which is still on its way
@@ -226,10 +345,12 @@ class RemoteFiles:
             change = partial(without_range, owner=owner, start=owner.start, end=owner.end)
             # After these errors the member has no lock of this file, or its session ends.
             with suppress(errors.NoQuorum, errors.AccessDenied, errors.Stale, errors.Lost):
-                await file.call("unlock", _fields(owner), done=lambda _: self._release(file, change))
+                await file.call("unlock", lock_fields(owner), done=lambda _: self.change_locks(file, change))
 
     async def test_lock(self, inode: RemoteInode, wanted: Lock) -> Lock | None:
-        found = (await self._file(inode, wanted.handle).call("test_lock", _fields(wanted))).result
+        for lost in blocking_locks(self.forfeited.get((inode.table.tree, inode.ino), ()), wanted):
+            return lost
+        found = (await self._file(inode, wanted.handle).call("test_lock", lock_fields(wanted))).result
         if found is None:
             return None
         return wanted._replace(is_exclusive=found[0], start=found[1], end=found[2], pid=found[3])
@@ -240,7 +361,7 @@ class RemoteFiles:
             return None
         if handle:
             file = self._file(inode, handle)
-            self._release(file, lambda table: _without(table, lambda lock: lock.handle == file.number))
+            self.change_locks(file, lambda table: _without(table, lambda lock: lock.handle == file.number))
             return None
 
         def is_owners(lock: Lock) -> bool:
@@ -250,16 +371,17 @@ class RemoteFiles:
         held = [lock for lock in self.held.get(file.key, ()) if is_owners(lock)]
 
         def release(_: object = None) -> None:  # after the answer, as in `unlock`
-            self._release(file, lambda table: _without(table, is_owners))
+            self.change_locks(file, lambda table: _without(table, is_owners))
 
         if held:
             return self.link.start(RemoteCall("close_locks", (held[0].handle, owner), done=release))
         release()
         return None
 
-    def _release(self, file: "RemoteFile", change: Callable[[Table], Table]) -> None:
+    def change_locks(self, file: "RemoteFile", change: Callable[[Table], Table]) -> None:
         _change(self.held, file.key, change)
         _change(self.forfeited, file.key, change)
+        self._wake_waiters()
 
 
 def _without(table: Table, goes: Callable[[Lock], bool]) -> Table:
@@ -273,7 +395,7 @@ def _change(tables: dict[Any, Table], key: tuple[int, int], change: Callable[[Ta
         tables.pop(key, None)
 
 
-def _fields(lock: Lock) -> tuple[int, bool, bool, int, int, int]:
+def lock_fields(lock: Lock) -> tuple[int, bool, bool, int, int, int]:
     return lock.owner, lock.is_flock, lock.is_exclusive, lock.start, lock.end, lock.pid
 
 
@@ -291,8 +413,8 @@ class RemoteFile(OpenFile):
     """A file that is open at a member under the handle `number`.
 
     `changed_by`, `accepted_by` and `synced_by` are the orders of its last change that was sent, that was
-    answered, and that a flush has followed. `late_error` is for write(2) and close(2); after `end` every call
-    fails.
+    answered, and that is committed; `unkept_by` of the last that cannot be replayed. `late_error` is for
+    write(2) and close(2); after `end` every call fails.
     """
 
     def __init__(
@@ -303,7 +425,7 @@ class RemoteFile(OpenFile):
         self.key = inode.table.tree, inode.ino
         self.appends, self.is_sync_repeatable = bool(flags & os.O_APPEND), inode.table.tree == FILES
         self.content: bytes | None = None  # all of it
-        self.changed_by = self.accepted_by = self.synced_by = 0
+        self.changed_by = self.accepted_by = self.synced_by = self.unkept_by = 0
         self.unanswered: dict[int, str] = {}  # the names of its changes that are on their way, by order
         self.late_error: errors.AspenError | None = None
         self.end: errors.AspenError | None = None
@@ -332,7 +454,9 @@ class RemoteFile(OpenFile):
         number, flags, opener, needs_flush, has_lost_lock, has_loss, is_changed = description
         file = cls(files, inode, number, flags, opener)
         file.needs_flush, file._has_lost_lock = needs_flush, has_lost_lock
-        file.changed_by = file.accepted_by = int(is_changed)
+        file.changed_by = file.accepted_by = file.unkept_by = int(is_changed)
+        if is_changed:
+            file._await_commit()
         if has_loss or (is_changed and after_crash and inode.table.tree == FILES):
             file.late_error = errors.Lost("a write may have been lost under the previous daemon")
             file._writes_behind = False
@@ -361,6 +485,35 @@ class RemoteFile(OpenFile):
         is_created = self.key[0] == FILES and self.flags & (os.O_CREAT | os.O_EXCL) == os.O_CREAT
         return is_created and not self.synced_by
 
+    @property
+    def is_replayable(self) -> bool:
+        return self.unkept_by <= self.synced_by and self.late_error is None
+
+    def last_in_order(self, order: int, *, is_running: bool = True) -> int:
+        """Returns up to which change a commit at `order` reaches: the member may run some beside it."""
+        beside = (one for one, kind in self.unanswered.items() if kind != "write_behind" or not is_running)
+        return min(order, min(beside, default=order + 1) - 1)
+
+    def _await_commit(self) -> None:
+        if self.key[0] != SECRETS:
+            self._files.uncommitted.setdefault(self, False)
+
+    def note_synced(self, order: int) -> None:
+        self.synced_by = max(self.synced_by, order)
+        self._files.drop_kept(self, order, has_landed=True)
+        if self.synced_by >= self.changed_by:
+            self._files.uncommitted.pop(self, None)
+        self._record()
+
+    def replay(self, writes: Sequence[RemoteCall]) -> None:
+        """Sends writes again that a member has accepted and lost. The earlier ones are committed."""
+        for call in writes:
+            call.name = self.unanswered[call.order] = "write_behind"
+            call.is_in_doubt = False
+            self._link.repeat(call)
+        self.accepted_by = self.last_in_order(self.accepted_by, is_running=False)
+        self.note_synced(self.accepted_by)
+
     def drop_content(self) -> None:
         self.content = None
         self._files.with_content.pop(self, None)
@@ -375,6 +528,7 @@ class RemoteFile(OpenFile):
             self._files.note_loss("files", self.inode)
         self._files.keep_error(self, errors.Lost(_CHANGES_LOST))
         self.synced_by = self.accepted_by
+        self._files.drop_kept(self, self.accepted_by, has_landed=False)
         for file in self.sharers():
             file.fail_late(errors.Lost(_CHANGES_LOST))
 
@@ -449,6 +603,15 @@ class RemoteFile(OpenFile):
         inode, over = self.inode, self._link.start(call)
         if call.error is None:
             self.unanswered[call.order] = call.name
+            self._await_commit()
+            if call.name in WRITES:
+                self._files.uploads.started(call.order, len(call.arguments[2]), over)
+            if call.name in WRITES and self.key[0] == FILES and self._link.knows("recovery"):
+                self._files.keep(inode, call)
+            else:
+                self.unkept_by = call.order
+                if inode in self._files.kept:
+                    self._files.kept[inode].drop(call.order, has_landed=False)
         self.changed_by = inode.changed_by = call.order
         inode.attr = None
         self._files.data_changed(inode)
@@ -463,9 +626,12 @@ class RemoteFile(OpenFile):
 
     def _accepted(self, call: RemoteCall) -> None:
         self.unanswered.pop(call.order, None)
+        self._files.uploads.ended(call.order)
         if call.error is None:
             self.accepted_by = max(self.accepted_by, call.order)
-        elif call.name == "write_behind":
+            return
+        self._files.drop_kept(self, call.order, has_landed=False, first=call.order)
+        if call.name == "write_behind":
             if isinstance(call.error, errors.ClusterError | errors.LockLost):
                 self.lose_changes()
             self._files.keep_error(self, self._reported(call.error))
@@ -475,7 +641,11 @@ class RemoteFile(OpenFile):
 
     def opened_changed(self, order: int) -> None:
         """Records that the call which opened the file has created or truncated it."""
-        self.changed_by = self.accepted_by = order
+        self.changed_by = self.accepted_by = self.unkept_by = order
+        if self._files.is_clustered and self.key[0] == FILES:
+            self.synced_by = order
+        else:
+            self._await_commit()
         if self.flags & os.O_TRUNC:
             self._files.allow_rename(self.inode)
 
@@ -499,13 +669,19 @@ class RemoteFile(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        if len(data) > DATA_BYTES_MAX:
-            first = await self.write(offset, data[:DATA_BYTES_MAX], mapped)
-            return (
-                first
-                if first < DATA_BYTES_MAX
-                else first + await self.write(offset + first, data[first:], mapped)
-            )
+        written = 0
+        while True:
+            await self._files.wait_for_room()
+            is_whole = self.appends or self.key[0] != FILES  # no other host's write may come in between
+            piece = data[
+                written : written + (DATA_BYTES_MAX if is_whole else self._files.uploads.piece_bytes)
+            ]
+            count = await self._write_piece(offset + written, piece, mapped)
+            written += count
+            if written == len(data) or count < len(piece):
+                return written
+
+    async def _write_piece(self, offset: int, data: bytes, mapped: bool | None) -> int:
         if not mapped:  # an error would drop the page, and reach no program
             self._raise_late_error()
         appends = self.appends and not mapped
@@ -548,14 +724,13 @@ class RemoteFile(OpenFile):
 
     async def _flush(self, name: str, *arguments: Any) -> None:
         """Runs a call that commits the changes so far, except those that the member may run beside it."""
-        beside = [order - 1 for order, kind in self.unanswered.items() if kind != "write_behind"]
+        last = self.last_in_order(END_MAX)
 
         def done(call: RemoteCall) -> None:
             if call.error is not None and name == "flush" and self.key[0] != SECRETS:
                 self._files.keep_error(self, self._reported(call.error))
             if call.error is None or (name == "fsync" and not isinstance(call.error, errors.ClusterError)):
-                self.synced_by = max(self.synced_by, min(beside, default=call.order))
-                self._record()
+                self.note_synced(min(last, call.order))
 
         await self.call(name, *arguments, done=done)
 

@@ -20,7 +20,8 @@ class RemoteCall:
     """One call to a member, and later its outcome. A `RemoteInode` among the `arguments` is sent as the
     reference that it has at that time.
 
-    `is_repeatable` means that it is sent again if a member may have run it; otherwise it fails with EIO then.
+    It `is_in_doubt` while a member may have run it. If a recovery cannot tell, it is sent again if it
+    `is_repeatable`, and otherwise fails with EIO.
     `check` is called before it is sent again, and may raise. `done` is called with the outcome in the order
     of the member's frames, so before any later notice. `order` rises with each call that is started.
     """
@@ -36,6 +37,7 @@ class RemoteCall:
     entries: Sequence[tuple[RemoteInode, Any]] = ()  # each with the attributes that came with the answer
     error: errors.AspenError | None = None
     changed_steps: Sequence[int] = ()  # of `path`, if that is why it has failed
+    is_in_doubt: bool = False
     user: WireUser | None = field(default_factory=CALLING_USER.get)
 
 
@@ -53,7 +55,20 @@ class Link(Protocol):
     def now_s(self) -> float: ...
 
     def start(self, call: RemoteCall, *, is_first: bool = False) -> Signal:
-        """Queues a call, `is_first` before all that wait. Returns a signal that is set with its outcome."""
+        """Queues a call. Returns a signal that is set with its outcome. One that `is_first` belongs to the
+        recovery of this connection: it precedes all that wait, and is dropped if the connection ends.
+        """
+
+    def event(self) -> Signal: ...
+
+    def waiting(self) -> list[RemoteCall]:
+        """Returns the calls that wait for the end of the recovery."""
+
+    def conclude(self, call: RemoteCall, error: errors.AspenError | None) -> None:
+        """Gives one of those calls its outcome."""
+
+    def repeat(self, call: RemoteCall) -> None:
+        """Adds a call to them that was answered before. It keeps its place in the order."""
 
     async def run_call(self, call: RemoteCall) -> RemoteCall:
         """Queues a call, waits for its outcome and returns it, or raises its error.

@@ -14,6 +14,7 @@ from aspenfs.features.client_mounts.core.protocol import ITEMS_MAX, PATH_ID_BYTE
 from aspenfs.features.client_mounts.tree.files import RemoteFiles
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall, RemoteStep
+from aspenfs.features.client_mounts.tree.recovery import Recovery
 from aspenfs.limits import LISTING_NAMES_MAX
 from aspenfs.lru import Lru
 from aspenfs.vfs.filesystem import FileSystem
@@ -106,7 +107,8 @@ class RemoteExport:
                 listing.names[name] = None
 
     def sweep(self) -> None:
-        """Drops the inodes that the kernel does not have, and tells the member. Call it often."""
+        """Drops the inodes that the kernel does not have, and has old writes committed. Call it often."""
+        self.files.commit(only_old=True)
         now_s, inodes, numbers = self.link.now_s(), self.filesystem.inodes, list[int]()
         for tree, table in self.tables.values():
             for ino, since_s in list(table.unused.items()):
@@ -164,6 +166,8 @@ class RemoteExport:
         elif kind == Notice.NAME:
             self.name_changed(inode, value)
             self.filesystem.invalidate(tree, Invalidation(parent=inode.ino, name=value))
+        elif kind in (Notice.BEFORE, Notice.WRITING) and (kept := self.files.kept.get(inode)):
+            (kept.before if kind == Notice.BEFORE else kept.writing)(value, *later)
         elif kind == Notice.TICKET:
             table.set_ticket(inode, value)
         elif kind in (Notice.BOUND, Notice.UNBOUND):
@@ -221,6 +225,7 @@ class RemoteExport:
 
     def connected(self, export: Export, kept: Collection[int], queued: Collection[int]) -> None:
         """Starts anew with a member that has told this connection nothing yet."""
+        may_reclaim = export.includes(self.export)
         is_changed, self.export = export != self.export, export
         for _, table in self.tables.values():
             table.unbind_all()
@@ -231,8 +236,11 @@ class RemoteExport:
         self.moved()
         self.drop_caches()
         self.filesystem.paths.all_changed()
-        self.files.resume(kept, queued)
+        self.files.resume(kept, queued, may_reclaim=may_reclaim)
         self.noticed(None, 0)
+
+    async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]:
+        return await Recovery(self.files).run(mount_id, former)
 
     def synced(self, numbers: Collection[int]) -> None:
         self.files.synced(numbers)

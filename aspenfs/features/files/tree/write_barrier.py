@@ -106,6 +106,9 @@ class WriteBarrier:
                 await replays[each].wait()
         return True
 
+    def is_buffered(self, ino: int) -> bool:
+        return ino in self._write_buffer.runs
+
     def is_committed(self) -> bool:
         """Whether no write is buffered, and all accepted work is committed or lost."""
         ahead = self._store.ahead

@@ -1,0 +1,27 @@
+"""Tells the calls that change something from the others, for client and member alike."""
+
+import os
+from typing import Any, Final
+
+from aspenfs.vfs.values.files import O_DRAFT
+
+WRITES: Final = frozenset({"write", "write_behind"})
+# The changes whose caller needs the first entry of the answer, and all others.
+WITH_INODE: Final = frozenset({"open", "create", "mknod", "mkdir", "symlink", "link", "setattr"})
+_CHANGES: Final = WRITES.union(
+    ("allocate", "copy", "replace", "unlink", "rmdir", "rename", "setxattr", "removexattr")
+)
+
+
+def is_change(name: str, arguments: Any) -> bool:
+    """Whether a call must take effect only once."""
+    if name == "open":
+        return bool(arguments[2] & (os.O_TRUNC | O_DRAFT) == os.O_TRUNC)
+    return name in _CHANGES or (name in WITH_INODE and arguments[1] is not None)  # not O_TMPFILE
+
+
+def changed_handle(name: str, arguments: Any) -> int:
+    """Returns the handle whose bytes a call changes, or -1."""
+    if name in WRITES or name in ("allocate", "replace", "copy"):
+        return int(arguments[2 if name == "copy" else 0])
+    return -1

@@ -1,0 +1,76 @@
+"""The writes to one file whose commit a client has not heard of, and the states that they may have left.
+
+A state is named by the file's ctime. One that is not recorded here is somebody else's work, and nothing is
+replayed over it. `service/write_marks.py` reports the states.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+
+_CALL_BYTES: Final = 1024  # that a kept write takes besides its data
+
+
+class _State(NamedTuple):
+    """The file has all writes before `order`, and with `is_exact` no later one. `base` is its size without
+    the appends that were counted here.
+    """
+
+    order: int
+    base: int
+    is_exact: bool
+
+
+class KeptWrites:
+    """`count` is called with each change of the memory that it takes."""
+
+    def __init__(self, count: Callable[[int], None]) -> None:
+        self.calls: dict[int, tuple[RemoteCall, int]] = {}  # by order, each with the bytes appended before it
+        self._states: dict[int, _State] = {}
+        self._count, self._appended = count, 0
+        self._last_dropped = 0
+        self._only_appends = True  # and none has failed, so the file's size counts them
+
+    def add(self, call: RemoteCall) -> None:
+        _, _, data, appends = call.arguments
+        self.calls[call.order] = call, self._appended
+        self._appended += len(data) * appends
+        self._only_appends &= appends
+        self._count(len(data) + _CALL_BYTES)
+
+    def drop(self, order: int, *, has_landed: bool) -> None:
+        """Records that a change of the file is not kept, or no longer."""
+        self._last_dropped = max(self._last_dropped, order)
+        self._only_appends &= has_landed
+        if order in self.calls:
+            self._count(-len(self.calls.pop(order)[0].arguments[2]) - _CALL_BYTES)
+
+    def before(self, order: int, ctime: int, size: int) -> None:
+        """Records the state of the file after all writes before `order`."""
+        if order in self.calls:
+            self._note(ctime, _State(order, size - self.calls[order][1], True))
+
+    def writing(self, ctime: int, next_ctime: int) -> None:
+        """Records that some of these writes lead from one state to another."""
+        if ctime in self._states:
+            self._note(next_ctime, self._states[ctime]._replace(is_exact=False))
+
+    def _note(self, ctime: int, state: _State) -> None:
+        self._states[ctime] = state
+        while len(self._states) > 2 * len(self.calls) + 16:
+            del self._states[next(iter(self._states))]
+
+    def missing(self, ctime: int, size: int) -> list[RemoteCall] | None:
+        """Returns the writes to repeat on a file in this state, or None if that cannot be known."""
+        if (state := self._states.get(ctime)) is None:
+            return None
+        later = [kept for order, kept in self.calls.items() if order >= state.order]
+        if not state.is_exact and later and later[0][0].order < self._last_dropped:
+            return None  # they would undo that change
+        if state.is_exact or not any(call.arguments[3] for call, _ in later):  # these may land twice
+            return [call for call, _ in later]
+        landed = size - state.base
+        if not self._only_appends or landed not in (self._appended, *(before for _, before in later)):
+            return None
+        return [call for call, before in later if before >= landed]

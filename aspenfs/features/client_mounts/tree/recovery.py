@@ -1,0 +1,198 @@
+"""Restores a client's calls, writes and locks at the start of a connection, while all other calls wait.
+
+docs/dev/design/clients.md, "Recovery", has the steps. The connection may end at any await, and the next one
+then begins again.
+"""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.core.export import FILES, KV
+from aspenfs.features.client_mounts.core.protocol import LOCK_WAIT, Receipt, Recovered
+from aspenfs.features.client_mounts.tree.changes import WITH_INODE, WRITES, changed_handle, is_change
+from aspenfs.features.client_mounts.tree.files import RemoteFiles, lock_fields
+from aspenfs.features.client_mounts.tree.inodes import RemoteInode
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.vfs.lock_table import END_MAX, Lock, Table, with_lock, with_request_undone, without_range
+from aspenfs.vfs.values.files import O_DRAFT
+
+K = TypeVar("K")
+Release = Callable[[Table], Table]
+
+
+class Recovery:
+    def __init__(self, files: RemoteFiles) -> None:
+        self._files, self._link = files, files.link
+
+    async def run(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]:
+        """Goes on from the session `former`: its member and its name. Returns those of the present one.
+        Raises a ClusterError if this member cannot decide.
+        """
+        files, link, began_s = self._files, self._link, self._link.now_s()
+        has_doubt = any(file.is_unsynced for file in files.by_number.values()) or any(self._in_doubt())
+        first = RemoteCall("recover", (mount_id, *(former if has_doubt else (0, b""))))
+        await self._ask({0: first})
+        if first.error is not None:
+            raise first.error
+        found = Recovered(*first.result[: len(Recovered._fields)])
+        files.uploads.connected(link.now_s() - began_s)
+        files.is_clustered = found.is_clustered
+        if found.receipt is not None:
+            self._read(Receipt(*found.receipt[: len(Receipt._fields)]))
+        missing = await self._find_missing()
+        has_all_locks = await self._reclaim(missing)
+        if former[1] not in (b"", found.name):
+            await self._ask({0: RemoteCall("reclaimed", ())})
+        self._replay(missing, has_all_locks=has_all_locks)
+        files.moved.clear()
+        return found.member, found.name
+
+    async def _ask(self, calls: Mapping[K, RemoteCall]) -> Mapping[K, RemoteCall]:
+        for over in [self._link.start(call, is_first=True) for call in calls.values()]:
+            await over.wait()
+        for call in calls.values():
+            if isinstance(call.error, errors.ClusterError):
+                raise call.error
+        return calls
+
+    # --- calls ---
+
+    def _in_doubt(self) -> list[RemoteCall]:
+        return [one for one in self._link.waiting() if one.is_in_doubt and is_change(one.name, one.arguments)]
+
+    def _read(self, receipt: Receipt) -> None:
+        outcomes = {order: outcome for order, *outcome in receipt.outcomes}
+        for call in self._in_doubt():
+            if call.order not in outcomes:
+                call.is_in_doubt = False
+                continue
+            failure, value = outcomes[call.order]
+            if failure:
+                kind = getattr(errors, failure, errors.Lost)
+                if not issubclass(kind, errors.ClusterError):
+                    self._link.conclude(call, kind.__new__(kind, f"the member reports {failure}"))
+            elif call.name not in WITH_INODE:
+                call.result = value
+                self._link.conclude(call, None)
+            elif value:
+                _fetch_result(call, value)
+        self._files.committed(set(receipt.synced))
+
+    # --- writes ---
+
+    def _inode_of(self, call: RemoteCall) -> RemoteInode | None:
+        file = self._files.by_number.get(changed_handle(call.name, call.arguments))
+        return None if file is None else file.inode
+
+    async def _find_missing(self) -> dict[RemoteInode, list[RemoteCall] | None]:
+        """Returns the writes that each file lacks for which no member has vouched; None if it is unknown."""
+        files = self._files
+        unsure = {self._inode_of(call) for call in self._in_doubt() if call.name in WRITES}
+        for file in files.by_number.values():
+            if file.number in files.moved and file.is_unsynced:
+                if file.key[0] == FILES:
+                    unsure.add(file.inode)
+                elif file.key[0] == KV and files.is_clustered:  # its answers have waited for the commit
+                    file.note_synced(file.accepted_by)
+                else:
+                    file.lose_changes()
+        calls = {
+            inode: RemoteCall("settle", (file.number,))
+            for inode in unsure
+            if inode is not None and inode.table.tree == FILES
+            for file in files.by_inode[inode]
+            if file.flags & os.O_ACCMODE
+        }
+        missing: dict[RemoteInode, list[RemoteCall] | None] = dict.fromkeys(await self._ask(calls))
+        for inode, call in calls.items():
+            is_whole = all(file.is_replayable for file in files.by_inode.get(inode, ()))
+            if is_whole and call.error is None and inode in files.kept:
+                missing[inode] = files.kept[inode].missing(*call.result)
+        return missing
+
+    def _replay(self, missing: Mapping[RemoteInode, list[RemoteCall] | None], *, has_all_locks: bool) -> None:
+        """A lock may guard other files than its own, so after the loss of any one nothing is replayed."""
+        files, link, waiting = self._files, self._link, set(self._link.waiting())
+        for inode, calls in missing.items():
+            sharers, lacking = files.by_inode.get(inode, ()), set(calls or ())
+            doubtful = [
+                one for one in self._in_doubt() if one.name in WRITES and self._inode_of(one) is inode
+            ]
+            if calls is None or (lacking - waiting and not has_all_locks):
+                for file in sharers:
+                    if file.is_unsynced:
+                        file.lose_changes()
+                for call in doubtful:  # only one whose write(2) still waits is not older than others' writes
+                    call.is_repeatable &= call.name == "write"
+                continue
+            for call in doubtful:
+                call.is_in_doubt = False
+                if call not in lacking:
+                    call.result = len(call.arguments[2])
+                    link.conclude(call, None)
+            for file in sharers:
+                file.replay([one for one in calls if one.arguments[0] == file.number and one not in waiting])
+
+    # --- locks ---
+
+    async def _reclaim(self, missing: Mapping[RemoteInode, list[RemoteCall] | None]) -> bool:
+        """Returns False if a lock is lost."""
+        files, calls, releases = self._files, dict[RemoteInode, RemoteCall](), self._releases(missing)
+        for inode, (file, *_) in files.by_inode.items():
+            held = files.held.get(file.key, ())
+            if any(lock.handle in files.moved for lock in held):
+                choices = held, _after(releases.get(inode, ()), held)
+                wire = [[(lock.handle, lock_fields(lock)) for lock in table] for table in choices]
+                calls[inode] = RemoteCall("reclaim", (held[0].handle, wire))
+        for inode, call in (await self._ask(calls)).items():
+            for file in files.by_inode.get(inode, ()):
+                if call.result is None:
+                    files.lose_locks(file)
+                elif call.result:
+                    files.change_locks(file, partial(_after, releases[inode]))
+        return not any(lock.handle in files.moved for table in files.forfeited.values() for lock in table)
+
+    def _releases(
+        self, missing: Mapping[RemoteInode, list[RemoteCall] | None]
+    ) -> dict[RemoteInode, list[Release]]:
+        """Returns what the unanswered calls may have released. None has that follows a missing write."""
+        found, written = dict[RemoteInode, list[Release]](), set[RemoteInode | None]()
+        calls = {*self._link.waiting(), *(call for some in missing.values() for call in some or ())}
+        for call in sorted(calls, key=lambda call: call.order):
+            written.add(self._inode_of(call))
+            if call.is_in_doubt and call.name in ("lock", LOCK_WAIT, "unlock", "close_locks"):
+                file = self._files.by_number.get(call.arguments[0])
+                if file is not None and file.inode not in written:
+                    found.setdefault(file.inode, []).append(partial(_released_by, call))
+        return found
+
+
+def _after(releases: Sequence[Release], table: Table) -> Table:
+    for release in releases:
+        table = release(table)
+    return table
+
+
+def _released_by(call: RemoteCall, table: Table) -> Table:
+    """Returns the locks that are held whether or not the call has run."""
+    handle, fields = call.arguments
+    owner, is_flock, is_exclusive, start, end, pid = (
+        (fields, False, False, 0, END_MAX, 0) if call.name == "close_locks" else fields
+    )
+    lock = Lock(0, owner, is_flock, is_exclusive, start, end, handle, pid, 0)
+    if call.name in ("unlock", "close_locks") or (is_flock and is_exclusive):
+        return without_range(table, lock, start, end)
+    return with_request_undone(with_lock(table, lock), lock, table)
+
+
+def _fetch_result(call: RemoteCall, ticket: bytes) -> None:
+    """Turns a change that has run into a call that has the same answer, and changes nothing."""
+    arguments: tuple[Any, ...] = ()
+    if call.name in ("open", "create"):
+        handle, flags = call.arguments[1:3] if call.name == "open" else call.arguments[2::2]
+        arguments = handle, flags if flags & O_DRAFT else flags & ~os.O_TRUNC, False
+    call.name, call.arguments = "open" if arguments else "getattr", ((0, ticket), *arguments)
+    call.path, call.check, call.is_in_doubt, call.is_repeatable = (), None, False, True
