@@ -52,6 +52,7 @@ FEATURE: Final = Feature(
     control=_control,
     run=lambda resources, server: server.run(),
     drain=lambda server, hands_over: server.drain(hands_over),
+    monitor=lambda resources, server: server.directories,
     figures=lambda server: server.figures(),
     metric_prefix="clients",
 )

@@ -622,7 +622,12 @@ def test_no_name_leads_to_a_secret_outside_the_path(world: World, is_wide: bool)
 
 def test_the_fields_of_an_exported_secret_lead_to_no_other_secret(world: World) -> None:
     world.server.write("sys/policies/acl/reader", policy='path "*" { capabilities = ["read", "list"] }')
-    client, path = world.connect(world.token("reader")), world.path(TREES[2], "rw.d")
+    world.export(world.name, world.path("files"), world.path(TREES[2], "ro"), replace=True)
+    first, path = world.connect(world.token("reader")), world.path(TREES[2], "rw.d")
+    first.open(first.find(world.path("files"), "f"))  # so its session outlasts the widening
+    first.close()
+    world.export(world.name, replace=True)
+    client = world.connect(first.credentials, id_=first.id)
     world.put_secret("rw.d", CANARY)
     assert client.verdict("open", top(path), 900, 0, True) == "NotFound"
     world.put_secret("rw", "its own")

@@ -6,6 +6,7 @@ from typing import Any
 from aspenfs.features.client_mounts.core.export import FILES, Export, ExportPath
 from aspenfs.features.client_mounts.core.protocol import Notice
 from aspenfs.features.files.api import FilesScope
+from aspenfs.host.problem import ClusterProblem
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.tree import Invalidation, Tree
 
@@ -13,7 +14,7 @@ Notify = Callable[[tuple[Any, ...]], None]
 
 
 class ExportedDirectories:
-    """A `Front` that holds the directories above the paths of all connected clients."""
+    """A `Front` that holds the directories above the paths of all connected clients, and a `Monitor`."""
 
     def __init__(self, files: FilesScope, inodes: MountInodes) -> None:
         self._files, self._inodes = files, inodes
@@ -34,6 +35,16 @@ class ExportedDirectories:
     def remove(self, notify: Notify) -> None:
         self._clients = {path: rest for path, some in self._clients.items() if (rest := some - {notify})}
         self.invalidate_all()
+
+    def warnings(self) -> list[ClusterProblem]:
+        missing = sorted({str(path) for path, ino in self._inos.items() if not ino})
+        advice = "its clients get ENOENT: make it again, or run `aspen export create --replace` without it"
+        return [
+            ClusterProblem(f"the directory {path} is exported but missing", advice) for path in missing[:3]
+        ]
+
+    def series(self) -> dict[str, float]:
+        return {}
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         if (invalidation.parent, invalidation.name) in self._names:

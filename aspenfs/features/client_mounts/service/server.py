@@ -87,7 +87,7 @@ class ClientServer:
             self._recover,
         )
         self._records = filesystem.inodes.table("exports.sessions")  # by key: the salt and the revision
-        self._directories = ExportedDirectories(self.member.files, filesystem.inodes)
+        self.directories = ExportedDirectories(self.member.files, filesystem.inodes)
         self._sessions: dict[bytes, Session] = {}
         self._channels: dict[bytes, ClientChannel] = {}  # by the key of their session, like the next two
         self._ends_at: dict[bytes, float] = {}  # of the sessions without a connection
@@ -197,7 +197,7 @@ class ClientServer:
             protocol.ABILITIES,
         )
         channel.push(frames.encode(PeerFrameType.ATTACHED, attached))
-        self._directories.add(grant.stored.export, channel.notify)
+        self.directories.add(grant.stored.export, channel.notify)
         self._tasks.start_soon(self._renew, key, grant)
         log.info("clients: client=%s export=%s address=%s connected", grant.client, attach.export, host)
         return channel
@@ -410,7 +410,7 @@ class ClientServer:
     def _ended(self, channel: ClientChannel) -> None:
         key = channel.session.key
         del self._channels[key]
-        self._directories.remove(channel.notify)
+        self.directories.remove(channel.notify)
         if not self._channels:
             self._access.sessions.discard(self._connected)
         self._counts.update(_traffic(channel))

@@ -119,6 +119,7 @@ class Session:
         else:
             tree = member.secrets.for_client(caller, grant.stored.owner, export.has_environment)
             self._secrets = SecretsScope(tree, export, self.user)
+        self._secrets.tree.limit_to_fields(path.partition(b"/")[2].decode() for path in export.field_paths)
         self.scopes = member.files, member.kv, self._secrets, SnapshotsScope(member.snapshots, export)
         self.is_admitted = True
 

@@ -235,9 +235,22 @@ class RemoteExport:
         self.missing.clear()
         self.moved()
         self.drop_caches()
+        self._spare_fixed_names()
         self.filesystem.paths.all_changed()
         self.files.resume(kept, queued, may_reclaim=may_reclaim)
         self.noticed(None, 0)
+
+    def _spare_fixed_names(self) -> None:
+        """Keeps the names of stems and tops from counting as outdated. The kernel repeats a call only once,
+        and may need that for a deploy.
+        """
+        inode_of, paths = self.filesystem.inodes.inode_of, self.filesystem.paths
+        for tree, table in self.tables.values():
+            for parent, entries in table.stems.items():
+                for part, below in entries.items():
+                    ino = below if isinstance(below, int) else getattr(table.tops.get(below.id), "ino", 0)
+                    if paths.entry_of(name := (inode_of(tree, parent), part)) == inode_of(tree, ino):
+                        paths.removed(name)
 
     async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]:
         return await Recovery(self.files).run(mount_id, former)

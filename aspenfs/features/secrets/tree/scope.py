@@ -13,7 +13,6 @@ class SecretsScope:
 
     def __init__(self, tree: SecretsTree, export: Exported, caller: Caller) -> None:
         self.tree, self._export, self._caller = tree, export, caller
-        tree.limit_to_fields(path.partition(b"/")[2].decode() for path in export.field_paths)
 
     async def root(self, path: ExportedPath) -> int:
         """An exported path may be a single secret. If it is writable and has no secret yet, it is shown as an
