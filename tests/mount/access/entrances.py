@@ -272,7 +272,12 @@ ENTRANCES = [
         ("a repository's page", "token", "", page("/forge/app/-/issues")),
         ("a topic's page", "token", "topics/web/pages", page("/topics/t")),
         ("the cluster's page", "any token", "site/web/site site/web/logins", page("/cluster")),
-        ("the account's page", "any token", "forge/web/pages/account", page("/account")),
+        (
+            "the account's page",
+            "any token",
+            "forge/web/pages/account forge/service/accounts",
+            page("/account"),
+        ),
         (
             "client mount",
             "token",
