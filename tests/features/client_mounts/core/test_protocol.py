@@ -42,6 +42,11 @@ CALLS = {
     "watch": (1, INODE, 1000, True),
     "unwatch": ((1, 2),),
     "writers": (((1, b"x", 5),),),
+    "commit": ((1,),),
+    "recover": (b"mount", 1, b"session"),
+    "settle": (1,),
+    "reclaim": (1, (((1, (1, False, True, 0, 9, 1)),),)),
+    "reclaimed": (),
     "forget": ((1, 2),),
 }
 WHOLE = [
