@@ -100,6 +100,8 @@ git fast-export trunk | git -C $F/new.git fast-import --quiet && git ls-remote $
 git init -q --bare --template= -b dev $F/plain.git && cat $F/plain.git/HEAD
 mv $F/bare.git $F/deep/moved.git && git ls-remote $F/deep/moved.git && test ! -e $F/bare.git
 mv $F/deep $F/high && git ls-remote $F/high/er/mirror.git && test ! -e $F/deep
+mv $F/high/er/mirror.git $F && rmdir $F/high/er
+w=$PWD; mkdir $F/in && cd $F/in && ! git clone -q --bare -b none $w a.git && git clone -q --bare $w a.git
 """.strip().splitlines()
 # These succeed on a disk, and fail in forge/ without changing a ref. The manual's table has each key.
 DIFFERENT = {

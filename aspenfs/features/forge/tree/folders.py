@@ -125,6 +125,17 @@ class WritableFolder(RepositoryFolder):
     def path_of(self, name: bytes) -> str:
         return check_repository(self._below + check_repository(os.fsdecode(name)))
 
+    def _keep(self, path: str, uid: int) -> bool:
+        """Keeps a folder while it is empty. Returns False if the user has too many."""
+        for filled in [
+            one for one, maker in self._empty.items() if maker == uid and self._forge.obstacle(one)
+        ]:
+            del self._empty[filled]
+        has_room = list(self._empty.values()).count(uid) < EMPTY_FOLDERS_MAX
+        if has_room and path and not self._forge.names(path):
+            self._empty[path] = uid
+        return has_room
+
     async def _settle(self, name: str) -> None:
         """Waits for the commit of a new name, whose folders are no longer empty."""
         for folder in [one for one in self._empty if f"{name}/".startswith(f"{one}/")] + self._empty_at(name):
@@ -143,9 +154,8 @@ class WritableFolder(RepositoryFolder):
             self._area(repository.settings.name).creation.begin(caller)
         else:
             await self._permit(caller, SecretsOperation.CREATE, f"{path}/")
-            if list(self._empty.values()).count(caller.uid) >= EMPTY_FOLDERS_MAX:
+            if not self._keep(path, caller.uid):
                 raise errors.NoSpace(f"you have {EMPTY_FOLDERS_MAX} empty folders: remove some")
-            self._empty[path] = caller.uid
         return self._find(os.fsdecode(name))
 
     async def rmdir(self, name: bytes, caller: Caller) -> None:
@@ -160,6 +170,7 @@ class WritableFolder(RepositoryFolder):
                 await self._forge.delete(path, self._people.who(caller.uid, caller.gid), if_unused=True)
         else:
             raise errors.NotPermitted(f"only `aspen forge delete {path}` deletes the repository")
+        self._keep(self.path, caller.uid)  # it may be the working directory of the next attempt
 
     async def rename(
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
@@ -195,3 +206,4 @@ class WritableFolder(RepositoryFolder):
             for old, new in repositories.items():
                 await forge.rename(old, new, who)
                 await self._settle(new)
+        self._keep(self.path, caller.uid)
