@@ -33,6 +33,7 @@ from aspenfs.features.client_mounts.core.protocol import SLOW
 from aspenfs.features.client_mounts.service import dial
 from aspenfs.features.client_mounts.service.inotify import RemoteWatches
 from aspenfs.features.client_mounts.service.link import WAIT_S, MemberLink
+from aspenfs.features.client_mounts.service.outage_reads import ClientOutageReads
 from aspenfs.features.client_mounts.service.subtree import follow_subtree
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.snapshots import RemoteSnapshots
@@ -49,6 +50,7 @@ from aspenfs.fuse.session import serve
 from aspenfs.host import free_memory, installation_guard, installed
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import repeat
+from aspenfs.host.system import SystemClock
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.ledger import plain_table
@@ -117,6 +119,8 @@ class Client:
     async def _serve(self, progress: MountCallbacks) -> None:
         options, takeover, filesystem, link = self._options, self._takeover, self._filesystem, self._link
         remote = self._remote = self._add_trees(await self._first_export())
+        self._outage = remote.cache.outage = ClientOutageReads(remote)
+        self._warnings.append(self._outage.warnings)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._tasks.run)
             if takeover is not None and takeover.is_successor:
@@ -127,6 +131,7 @@ class Client:
                 nursery.start_soon(follow_subtree, remote, options.subtree)
             control = ControlServer(self._status, {"sync": Command(self._sync)}, release=installed.release())
             await nursery.start(control.serve, str(self._directory.control_socket))
+            nursery.start_soon(self._outage.run)
             nursery.start_soon(repeat, TICK_S, self._tick)
             nursery.start_soon(repeat, _SWEEP_S, self._sweep)
             nursery.start_soon(stop_at_signals, self._unmount)
@@ -192,7 +197,9 @@ class Client:
             os.getegid() if options.gid is None else options.gid,
         )
         after_crash = takeover is not None and takeover.follows_crash
-        remote = RemoteExport(self._link, self._filesystem, export, owner, after_crash=after_crash)
+        remote = RemoteExport(
+            self._link, self._filesystem, export, owner, SystemClock(), after_crash=after_crash
+        )
         # A tree that was shown once stays, since the kernel may have its inodes.
         self._facts["trees"] = indexes = sorted(
             {*self._facts.get("trees", ()), *(one.tree for one in export.reachable)}
@@ -376,6 +383,7 @@ class Client:
                 "inodes_known": len(self._filesystem.inodes.known),
                 "invalidations_pending": self._notifier.statistics().pending,
                 "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+                **self._outage.figures(),
                 **(self._takeover.figures() if self._takeover else {}),
             },
         }

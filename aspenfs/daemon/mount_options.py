@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Self, get_args
 
 from aspenfs import errors
-from aspenfs.durations import parse_duration_s
+from aspenfs.durations import OUTAGE_S_MAX, OUTAGE_S_MIN, parse_duration_s
 from aspenfs.features import records
 from aspenfs.features.options import absolute_path, address, check_tls
 from aspenfs.host.paths import StateDirectory, client_directory, state_directory
@@ -36,7 +36,6 @@ _OPTION = re.compile(r'(?:[^,"]|"[^"]*"?)+')
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
 PAUSE_S_MIN = 5.0  # no daemon could hand over, fail and be replaced in less
-OUTAGE_S_MIN, OUTAGE_S_MAX = 5, 365 * 86_400  # it takes up to 4 s to tell an outage from an election
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
 _OF_FEATURES = {option.name: option for record in records() for option in record.options}
 REMEMBERED = (

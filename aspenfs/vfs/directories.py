@@ -114,6 +114,9 @@ class Directories:
                 attr and (base | attr[0], self.inodes.timeouts(tree, attr[0]), attr) for attr in attributes
             ]
         kept = self.coherence.timeouts(tree)
+        if tree.is_remote:  # its answers may come from a cache, and have less time left
+            left_s = min((self.inodes.timeouts(tree, one.ino)[0] for one in attributes if one), default=0.0)
+            kept = CacheTimeouts(left_s, left_s)
         if self._paths.covers(tree):
             given = self._paths.given
             return [

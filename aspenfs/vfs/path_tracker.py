@@ -122,6 +122,16 @@ class PathTracker:
             now.cached.add(name)
         return timeouts
 
+    def will_check(self, name: Name, inode: int, mode: int, thread: int) -> bool:
+        """Whether `given` would record an entry as cached, so that the calls which come through it are
+        checked. Any other entry must be current.
+        """
+        state = self._threads.get(thread)
+        if stat.S_ISLNK(mode) or (state is not None and state.refused_at is not None):
+            return False
+        is_contended = name in self._periods[0].contended or name in self._periods[1].contended
+        return not (is_contended or (self._outdated and self._outdated_names(inode)))
+
     def _outdated_names(self, inode: int) -> list[Step]:
         steps = ((*name, inode) for period in self._periods for name in period.of_inode.get(inode, ()))
         return [step for step in steps if step in self._outdated]

@@ -6,6 +6,14 @@ from pathlib import Path
 from typing import Final
 
 _STACK_READS_MAX: Final = 20  # a thread shows no stack until it has left its CPU, which takes microseconds
+# By architecture: the numbers of stat(2), access(2), readlink(2), chdir(2), execve(2) and their variants, and
+# those of open(2) with the place of its flags. None of them makes a name in a 32-bit process.
+_GENERIC_CALLS: Final = {48, 49, 78, 79, 221, 291, 439}, {56: 3}
+_LOOKING_CALLS, _OPEN_CALLS = {
+    "x86_64": ({4, 6, 21, 59, 80, 89, 262, 267, 269, 332, 439}, {2: 2, 257: 3}),
+    "aarch64": _GENERIC_CALLS,
+    "riscv64": _GENERIC_CALLS,
+}.get(os.uname().machine, (set[int](), dict[int, int]()))
 
 
 def same_process(thread: int, other: int) -> bool:
@@ -27,6 +35,24 @@ def is_making_name(thread: int) -> bool:
             break
         if b"fuse_" in stack:
             return b"filename_create" in stack and b"link_path_walk" not in stack
+        os.sched_yield()
+    return False
+
+
+def is_only_looking(thread: int) -> bool:
+    """Whether a thread waits in a system call for which the kernel would have used a cached name. It would
+    not for one that fails if the name exists. Returns False unless this process may trace the thread.
+    """
+    for _ in range(_STACK_READS_MAX):
+        try:
+            with open(f"/proc/{thread}/syscall", "rb", buffering=0) as file:
+                fields = file.read(256).split()
+        except OSError:
+            break
+        if len(fields) > 1:  # otherwise it is still running
+            if (number := int(fields[0])) in _OPEN_CALLS:
+                return not int(fields[_OPEN_CALLS[number]], 16) & os.O_EXCL
+            return number in _LOOKING_CALLS
         os.sched_yield()
     return False
 

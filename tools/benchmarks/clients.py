@@ -3,14 +3,18 @@
 `mounts` has a cluster of one node. Its clients and sshfs connect directly, and through a relay that delays
 each direction by half of each of --delays. Round trips are the time that a delay adds, divided by the delay.
 `fleet` has three members, whose sessions each read a key and a secret every second, as `cat` would.
+`warm` counts the calls of real clients with warm caches, and runs that fleet: with release 0.3.0, with this
+one, and with `--cached-reads`. It takes one round.
 """
 
 import argparse
+import itertools
 import multiprocessing
 import os
 import random
 import shutil
 import statistics
+import subprocess
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -25,11 +29,14 @@ from aspenfs.cluster.peers import addresses, frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.features.client_mounts.core import credentials
-from aspenfs.features.client_mounts.core.export import Export
-from aspenfs.features.client_mounts.core.protocol import FRAME_BYTES_MAX, Attach
+from aspenfs.features.client_mounts.core.export import SECRETS, Export
+from aspenfs.features.client_mounts.core.protocol import FRAME_BYTES_MAX, Attach, Notice
 from aspenfs.features.client_mounts.service import dial
-from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from aspenfs.features.client_mounts.tree.cache import SECRET_S
+from tests.support.mount import releases
+from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tools.benchmarks.cpu import keeper_of
@@ -48,6 +55,7 @@ from tools.harness.fixtures import DEADLINE_S, connect, new_cluster, start_peer
 QUICK = "--rounds 1 --seconds 0.2 --mib 4 --delays 2 --sessions 6"
 MIB = bytes(range(256)) * 4096
 FILES = 100  # of the small ones, which are also what is listed
+FLEET = "kv/app:ro", "secrets/secret/fleet:ro"
 
 
 def in_process(stack: ExitStack, work: Callable[..., object], *arguments: object) -> int:
@@ -227,36 +235,55 @@ async def session(line: str, rounds: Any, task_status: trio.TaskStatus[None]) ->
     """Sends the calls of a client whose programs read a key and a secret every second."""
     given = credentials.decode(line.encode())
     authorities = await dial.fetch_authorities(given.addresses[0], given.fingerprints)
-    greeting = Attach(os.urandom(16), given.token, given.export, "bench", "")
+    greeting = Attach(os.urandom(16), given.token, given.export, "bench", "", abilities=("confirmations",))
     stream, attached, _ = await dial.attach(given.addresses[0], authorities, greeting)
+    export, is_confirmed = Export.from_fields(attached.export), "confirmations" in attached.abilities
+    cached, answers, handles = {}, [], itertools.count(1)
+    revision = None
 
-    async def call(
-        name: str, *arguments: object, path: object = ()
-    ) -> tuple[object, tuple[int, bytes] | None]:
+    async def receive() -> None:
+        nonlocal revision
+        for kind, payload in map(frames.split, await stream.receive(FRAME_BYTES_MAX)):
+            body = frames.unpack(payload)
+            assert kind in (PeerFrameType.ANSWER, PeerFrameType.PONG, PeerFrameType.NOTICE), body
+            if kind == PeerFrameType.ANSWER:
+                answers.append(body[1])
+            elif kind == PeerFrameType.NOTICE and body[0] == Notice.CONFIRMED and body[3] != revision:
+                revision = body[3]
+                cached.pop(SECRETS, None)
+
+    async def call(name: str, *arguments: object, path: object = ()) -> Any:
+        """Returns the content for an open, and otherwise the first inode."""
         await stream.send([frames.encode(PeerFrameType.REQUEST, (1, name, arguments, path))])
-        while True:
-            for kind, payload in map(frames.split, await stream.receive(FRAME_BYTES_MAX)):
-                if kind == PeerFrameType.ANSWER:
-                    result, entries = frames.unpack(payload)[1]
-                    return result, entries[0][:2] if entries else None
-                assert kind in (PeerFrameType.PONG, PeerFrameType.NOTICE), frames.unpack(payload)
+        while not answers:
+            await receive()
+        result, entries = answers.pop()
+        return result[3] if name == "open" else entries and entries[0][:2]
 
     task_status.started()
     await trio.sleep_until(due_s := trio.current_time() + random.random())
-    while True:
-        for root in Export.from_fields(attached.export).paths:  # the names have expired since the last time
-            _, directory = await call("getattr", (0, root.id))
-            _, file = await call("lookup", directory, b"value")
-            path = [
-                (~int.from_bytes(root.id, "big"), root.names[-1], directory[0]),
-                (directory[0], b"value", file[0]),
-            ]
-            opened, _ = await call(
-                "open", file, 1, os.O_RDONLY, True, path=path if root.names == [b"app"] else ()
-            )
-            assert opened[3] == b"hunter2"
-            await call("release", 1)
-        await stream.send([frames.encode(PeerFrameType.PING, (0,))])
+    for second in itertools.count(random.randrange(int(SECRET_S))):
+        closed = []
+        for root in export.paths:
+            is_secret = root.tree == SECRETS
+            opens = not export.cached_reads or (is_secret and not second % SECRET_S)
+            directory, file = cached.get(root.tree) or (await call("getattr", (0, root.id)), None)
+            if file is None or (is_secret and opens):
+                file = await call("lookup", directory, b"value")
+            path = [(directory[0], b"value", file[0])]
+            if is_confirmed:
+                cached[root.tree] = directory, file
+            else:  # the names will have expired in a second
+                path.append((~int.from_bytes(root.id, "big"), root.names[-1], directory[0]))
+            if opens:
+                closed.append(handle := next(handles))
+                content = await call("open", file, handle, os.O_RDONLY, True, path=() if is_secret else path)
+                assert content == b"hunter2"
+            if not is_confirmed:
+                await call("release", closed.pop())
+        await stream.send([frames.encode(PeerFrameType.PING, (second * 1000, closed))])
+        if export.cached_reads:
+            await receive()
         rounds.value += 1
         await trio.sleep_until(due_s := due_s + 1)
 
@@ -283,7 +310,7 @@ def with_sessions(cluster: Cluster, lines: list[str], seconds: float) -> dict[st
     with ExitStack() as stack:
         generator = in_process(stack, sessions, lines, rounds)
         assert wait_for(lambda: sum(node.figure("clients_connected") for node in cluster) == len(lines), 60)
-        time.sleep(1)
+        time.sleep(min(3, seconds))  # their caches fill
         begun, before, done = time.monotonic(), cpu_s(*pids), rounds.value
         generated = cpu_s(generator) if lines else 0
         time.sleep(seconds)
@@ -301,17 +328,29 @@ def with_sessions(cluster: Cluster, lines: list[str], seconds: float) -> dict[st
     }
 
 
+def fleet_cluster(stack: ExitStack, source: Path = ROOT) -> Cluster:
+    cluster = new_cluster(3, source=source, stack=stack).start()
+    open_secrets(cluster)
+    cluster[1].aspen("kv", "put", "app/value", "hunter2")
+    cluster[1].aspen("secrets", "put", "secret/fleet/value", "value=hunter2")
+    make_export(cluster[1], "fleet", *FLEET)
+    return cluster
+
+
+def fleet_lines(cluster: Cluster, count: int) -> list[str]:
+    """Returns credentials with a token each, for the members in turn."""
+    add, address = (
+        partial(cluster[1].call, "client.add", name="fleet", ttl_s=86_400),
+        cluster.network.advertise,
+    )
+    return [add(client=f"c{n}", addresses=[address(n % 3 + 1)])["credentials"] for n in range(count)]
+
+
 def fleet(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
     rows, counts = new_samples(), (0, arguments.sessions // 10 or 1, arguments.sessions)
     with ExitStack() as stack:
-        cluster = new_cluster(3, stack=stack).start()
-        open_secrets(cluster)
-        cluster[1].aspen("kv", "put", "app/value", "hunter2")
-        cluster[1].aspen("secrets", "put", "secret/fleet/value", "value=hunter2")
-        make_export(cluster[1], "fleet", "kv/app", "secrets/secret/fleet", "--read-only")
-        lines = [
-            add_client(cluster[1], "fleet", f"c{n}", cluster[n % 3 + 1]) for n in range(arguments.sessions)
-        ]
+        cluster = fleet_cluster(stack)
+        lines = fleet_lines(cluster, arguments.sessions)
         first = {}  # freed memory is used again, so only the first round shows what the sessions take
         for _, count in interleaved(counts, arguments.rounds):
             figures = with_sessions(cluster, lines[:count], 5 * arguments.seconds)
@@ -326,8 +365,89 @@ def fleet(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object
     return {"sessions": rows}
 
 
+# --- warm caches ---
+
+
+def git(directory: Path, *arguments: str) -> None:
+    settings = "-c", "user.name=A", "-c", "user.email=a@example.com"
+    subprocess.run(["git", "-C", directory, *settings, *arguments], check=True, stdout=subprocess.DEVNULL)
+
+
+def make_repository(directory: Path) -> None:
+    """Makes 300 files in 30 directories."""
+    for number in range(300):
+        (path := directory / f"{number // 10}/{number}").parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(str(number))
+    time.sleep(1)  # git reads the files again that are as young as its index
+    for command in ("init -q", "-c core.bigFileThreshold=0 add .", "commit -qm first"):  # into one pack
+        git(directory, *command.split())
+
+
+def warm_reads(top: Path, host: ClientHost | None = None) -> dict[str, float]:
+    """Measures the better of two runs after a first one. Before each, the kernel's names have expired."""
+    works = {
+        "git status": partial(git, top / "files/repo", "status", "--short"),
+        "cat of a key": partial(read, top / "kv/app/value"),
+    }
+    if host is not None:
+        works["cat of a secret"] = partial(read, top / "secrets/secret/fleet/value")
+    figures = defaultdict(list)
+    for _ in range(3):
+        time.sleep(1.2)
+        for name, work in works.items():
+            before = host and host.figure("calls_total")
+            figures[f"{name}, ms"].append(seconds_of(work) * 1000)
+            if host is not None:
+                figures[f"{name}, calls"].append(host.figure("calls_total") - before)
+    return {name: min(some[1:]) for name, some in figures.items()}
+
+
+def warm_release(source: Path, names: list[str], arguments: argparse.Namespace) -> dict[str, Any]:
+    """Returns a column for each name. The second is with `--cached-reads`, and a read-only repository."""
+    columns, seconds = {}, 4 * arguments.seconds
+    with ExitStack() as stack:
+        cluster = fleet_cluster(stack, source)
+        member, lines = cluster[1], fleet_lines(cluster, arguments.sessions)
+        make_repository(member.mountpoint / "files/repo")
+        for number, name in enumerate(names):
+            more = ("--read-only", "--cached-reads") if number else ()
+            with closing(ClientHost(1, cluster.network, deadline_s=DEADLINE_S)) as host:
+                host.environment["PYTHONPATH"] = str(source)
+                host.attach(make_export(member, f"real{number}", "files/repo", *FLEET, *more))
+                columns[name] = warm_reads(host.mountpoint, host)
+        idle = with_sessions(cluster, [], seconds)
+        for number, name in enumerate(names):
+            if number:
+                make_export(member, "fleet", *FLEET, "--replace", "--cached-reads")
+            busy = with_sessions(cluster, lines, seconds)
+            added = busy["members' CPU ms/s"] - idle["members' CPU ms/s"]
+            columns[name]["members' CPU for a session, ms/s"] = added / busy["rounds/s"]
+            columns[name]["put beside the sessions, to none"] = busy["put ms"] / idle["put ms"]
+    return columns
+
+
+def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
+    with closing(releases.THIRD()) as release:
+        columns = warm_release(release.path, ["0.3.0"], arguments)
+    columns |= warm_release(ROOT, ["now", "cached reads"], arguments)
+    if not arguments.without_sshfs:
+        with ExitStack() as stack:
+            top = start_peer("sshfs", stack, PORT=str(free_port())).path
+            make_repository(top.with_suffix(".state") / "data/files/repo")
+            (top / "kv/app").mkdir(parents=True)
+            (top / "kv/app/value").write_text("hunter2")
+            columns["sshfs"] = warm_reads(top)
+    rows = defaultdict(dict)
+    for column, figures in columns.items():
+        for name, figure in figures.items():
+            rows[name][column] = figure
+    cpu = rows["members' CPU for a session, ms/s"]
+    rows["that CPU, to 0.3.0"] = {column: figure / cpu["0.3.0"] for column, figure in cpu.items()}
+    return {"warm": rows}
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--only", choices=["mounts", "fleet"])
+    parser.add_argument("--only", choices=["mounts", "fleet", "warm"])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument(
         "--seconds", type=float, default=1.0, help="of each rate; five times that in the fleet"
@@ -342,7 +462,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     results = {}
-    for part in (mounts, fleet):
+    for part in (mounts, fleet, warm):
         if arguments.only in (None, part.__name__):
             results |= part(arguments)
     for title, rows in results.items():

@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.console.table import print_table
@@ -83,7 +84,8 @@ Examples:
 
 \b
 With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "gid", "trust",
-"older_snapshots"}}}}, and unless it replaces one, {LINE_JSON}.
+"older_snapshots", "cached_reads", "outage_reads_s"}}}},
+and unless it replaces one, {LINE_JSON}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -109,6 +111,18 @@ With --json: {{"export": {{"name", "paths": [{{"path", "read_only"}}], "uid", "g
     help="Show or hide the snapshots that exist now. Default: hide them for newly exported paths.",
 )
 @click.option(
+    "--cached-reads/--no-cached-reads",
+    default=None,
+    help="Let clients open and list read-only paths from their cache, at most a second stale.",
+)
+@click.option(
+    "--outage-reads",
+    "outage_s",
+    type=Duration(unit_ms=1000),
+    help="Without a member, clients go on reading what they have read before for this long: 5s to 365d, or "
+    "0. Revocations do not reach them meanwhile.",
+)
+@click.option(
     "--client", "client_name", metavar="NAME", help="The name of its first client. Default: its own."
 )
 @click.option("--replace", is_flag=True, help="Change the export NAME, and keep its clients.")
@@ -123,6 +137,8 @@ def create(
     user: list[int] | None,
     trust: str | None,
     older_snapshots: bool | None,
+    cached_reads: bool | None,
+    outage_s: int | None,
     client_name: str | None,
     replace: bool,
     ttl_ms: int,
@@ -142,6 +158,7 @@ def create(
     with failures(), context.obj.client() as control:
         mountpoint = control.call("status").result["mountpoint"]
         wanted = {"paths": [_path(path, mountpoint, read_only=read_only) for path in paths], "user": user}
+        cache = {"cached_reads": cached_reads, "outage_reads_s": outage_s}
         line = line_params(client_name or name, ttl_ms, pinned)
         made = control.call(
             "export.create",
@@ -150,6 +167,7 @@ def create(
             older_snapshots=older_snapshots,
             trust=trust,
             **wanted,
+            **cache,
             **line,
         ).result
     if trust not in (None, made["export"].get("trust", "none")):
@@ -168,7 +186,8 @@ def create(
 
 @export.command(
     "list",
-    epilog=f'With --json: [{{"name", "paths", "uid", "gid", "trust", "older_snapshots", "clients"}}].\n\n'
+    epilog=f'With --json: [{{"name", "paths", "uid", "gid", "trust", "older_snapshots", "cached_reads", '
+    f'"outage_reads_s", "clients"}}].\n\n'
     f"{EXIT_CODES_HELP}",
 )
 @json_option

@@ -60,12 +60,14 @@ class Export(NamedTuple):
     snapshots_after: tuple[int, ...] = ()
     companions: tuple[bytes, ...] = ()
     trust: int = TRUST_NONE
+    cached_reads: bool = False  # below read-only paths, opens and listings may be a second stale
+    outage_s: float = 0  # for which a client reads from its cache without a member
 
     @classmethod
     def from_fields(cls, fields: Any) -> "Export":
         """Rebuilds an export from its msgpack form. A later release may append fields."""
         name, paths, uid, gid, *more = fields
-        later: list[Any] = [*map(tuple, more[:2]), *more[2:3]]
+        later: list[Any] = [*map(tuple, more[:2]), *more[2:5]]
         return cls(name, tuple(ExportPath(*path[:2]) for path in paths), uid, gid, *later)
 
     def without_older_snapshots(self, revision: int, former: "Export | None") -> "Export":
@@ -131,6 +133,8 @@ class Export(NamedTuple):
             "uid": self.uid,
             "gid": self.gid,
             "older_snapshots": older,
+            "cached_reads": self.cached_reads,
+            "outage_reads_s": self.outage_s,
             "trust": TRUSTS[self.trust],
         }
 
@@ -140,8 +144,13 @@ def is_within(path: bytes, directory: bytes) -> bool:
 
 
 def paths_text(described: Mapping[str, Any]) -> str:
-    """Returns the paths of `Export.described` as `aspen export create` takes them."""
-    return " ".join(one["path"] + (":ro" if one["read_only"] else "") for one in described["paths"])
+    """Returns the paths and cache settings of `Export.described` as `aspen export create` takes them."""
+    words = [one["path"] + (":ro" if one["read_only"] else "") for one in described["paths"]]
+    if described.get("cached_reads"):
+        words.append("--cached-reads")
+    if outage_s := described.get("outage_reads_s"):
+        words.append(f"--outage-reads={outage_s}s")
+    return " ".join(words)
 
 
 def users_text(described: Mapping[str, Any], own: str) -> str:

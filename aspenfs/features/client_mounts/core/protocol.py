@@ -37,6 +37,8 @@ ITEMS_MAX: Final = 4096  # of an array in a call; a path has fewer names
 ENTRIES_MAX: Final = 256  # of one answer, which then takes a member about two milliseconds
 NAMES_MAX: Final = 2048  # of one page of a listing
 CONTENT_BYTES_MAX: Final = 64 * KIB  # of a file that comes with the answer to its open
+CLOSED_MAX: Final = 32  # handles that one ping releases
+SMALL_SECRET_BYTES: Final = 4 * KIB  # a session has only few larger ones open
 TICKET_BYTES_MAX: Final = 2 * KIB
 XATTR_PREFIX: Final = b"user."
 _LOGIN_FIELDS: Final = {"jwt": ("role", "jwt"), "approle": ("role_id", "secret_id"), "cert": ("name", "")}
@@ -46,6 +48,7 @@ _CHAIN_MAX: Final = 8  # certificates of a login
 ABILITIES: Final = (
     "paths",  # the ticket of an exported path outweighs the number beside it; the notice MOVED
     "users",  # a call may end in its user; an entry's negative uid or gid is an inverted one of the client
+    "confirmations",  # a ping has the client's clock and its closed files; the notice CONFIRMED
     "values",  # O_DRAFT and the calls for whole values
     "recovery",  # the calls recover, settle, reclaim, reclaimed and commit
     "inotify",  # the calls watch, unwatch and writers
@@ -71,6 +74,8 @@ class Notice(IntEnum):
     BEFORE = 12  # number; the number of a call that changes its bytes, and its ctime and size before that
     WRITING = 13  # number, its ctime, and the one that this client's writes are about to give it
     WATCHED = 16  # index of a tree, a `Watched`, and the fields of that
+    CONFIRMED = 20  # time on the client's clock, whether all is committed, revision of secrets, access times
+    SEALED = 21  # the client must drop the secrets that it keeps
 
 
 class Watched(IntEnum):
@@ -233,6 +238,7 @@ _SETATTR: Final = _fields(*map(_optional, (_MODE, _ID, _ID, _U63, _I64, _I64, _I
 _PATH: Final = _array(_fields(_I64, _is_name, _U63), ITEMS_MAX)
 _HANDLE: Final = _U63
 _USER: Final = _optional(_fields(_ID, _ID, _array(_ID, ITEMS_MAX)))
+_PING: Final = _fields(_U63, _array(_HANDLE, CLOSED_MAX))
 _is_chain: Final = _array(_bytes(FRAME_BYTES_MAX), _CHAIN_MAX)
 
 # The arguments of each call. The methods of `service/calls.py` have their names.
@@ -317,6 +323,13 @@ def check_call(value: Any) -> WireCall:
     if (call.path or call.user) and call.name == LOCK_WAIT:  # it counts against no bound of bytes
         raise errors.ProtocolError("a wait for a lock has no path")
     return call
+
+
+def check_ping(value: Any) -> tuple[float, tuple[int, ...]]:
+    """Returns the seconds on the client's clock and the handles to release. Raises ProtocolError."""
+    if type(value) is not tuple or not _PING(value[:2]):
+        raise errors.ProtocolError("a ping is a time and some handles")
+    return value[0] / 1000, value[1]
 
 
 def ino_of(number: int) -> int:

@@ -73,6 +73,8 @@ class ClientChannel(PeerChannel):
         self._slow: set[trio.CancelScope] = set()  # of those, see `protocol.SLOW`
         self._changed = trio.Event()  # the queue, or the running calls
         self._alive_at, self._throttle = trio.current_time(), Throttle()
+        self.clock_ahead_s: float | None = None  # at least; of a client that takes confirmations
+        self._is_confirmed = False  # in this ping interval
 
     @property
     def is_busy(self) -> bool:
@@ -92,6 +94,12 @@ class ClientChannel(PeerChannel):
         if not self.cause:
             self.push(frames.encode(PeerFrameType.NOTICE, notice))
             self._check_unread()
+
+    def confirm(self, *fields: Any) -> None:
+        """Sends a confirmation, which also serves as a ping."""
+        if not (self.cause or self.is_leaving):
+            self.push_now(frames.encode(PeerFrameType.NOTICE, (Notice.CONFIRMED, *fields)))
+            self._is_confirmed = True
 
     def _check_unread(self) -> None:
         if self.queued_bytes > _QUEUED_BYTES_MAX:
@@ -123,9 +131,17 @@ class ClientChannel(PeerChannel):
         self._signals += 1
         if self._signals > _SIGNALS_MAX or kind not in (PeerFrameType.PING, PeerFrameType.CANCEL):
             raise errors.ProtocolError("a frame that a client does not send, or not so often")
+        if kind == PeerFrameType.PING and "confirmations" in self.attach.abilities:
+            self._take_ping(*protocol.check_ping(frames.unpack_greeting(payload)))
+            return
         (number,) = frames.decode_numbers(payload, 1)
         if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None and not self.is_leaving:
             self._running.setdefault(number, trio.CancelScope()).cancel()
+
+    def _take_ping(self, clock_s: float, closed: tuple[int, ...]) -> None:
+        self.clock_ahead_s = clock_s - trio.current_time()
+        if closed and not self.is_leaving:
+            self._tasks.start_soon(self.session.close, self.session.take_readers(closed))
 
     def _take_call(self, call: WireCall, frame_bytes: int) -> None:
         if call.name == protocol.LOCK_WAIT:
@@ -148,7 +164,9 @@ class ClientChannel(PeerChannel):
         self._check_stall()
         self._check_memory()
         self._alive_at, self._signals = trio.current_time(), 0
-        self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
+        if not self._is_confirmed:
+            self.push_now(frames.encode(PeerFrameType.PONG, (0,)))
+        self._is_confirmed = False
 
     def _check_stall(self) -> None:
         if trio.current_time() - self._alive_at > _STALL_S:
@@ -210,6 +228,7 @@ class ClientChannel(PeerChannel):
         call = ClientCall(self.session, self.cache, self._cursors, self._watched, wire)
         outcome: Any = errors.WouldBlock("the wait was cancelled")
         result = None
+        self.cache.answered()  # the client must hear of each change during the call
         if self._is_slow(wire):
             self._slow.add(scope)
         try:

@@ -165,7 +165,7 @@ class ClientCache:
     # --- notices ---
 
     def answered(self) -> None:
-        """Records that the client has been sent an answer."""
+        """Records that the client has been sent an answer, or is about to get one."""
         self._invalidated.clear()
 
     def changed(self, known: Known, data: bool) -> None:
@@ -184,7 +184,7 @@ class ClientCache:
                 self.weigh(base | ino)
         elif parent is not None:
             directory = self.known[base | parent]
-            # A client caches no absent name. And it must not learn the names of a directory that has left.
+            # Its kernel caches no absent name. And it must not learn the names of a directory that has left.
             if (child is None or base | child in self.known) and self._is_inside(directory, invalidation):
                 self._notify((Notice.NAME, directory.number, name))
             self.changed(directory, True)

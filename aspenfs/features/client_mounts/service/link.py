@@ -59,14 +59,19 @@ class Listener(Protocol):
     async def recover(self, mount_id: bytes, former: tuple[int, bytes]) -> tuple[int, bytes]: ...
     def synced(self, numbers: Collection[int]) -> None: ...
     def drop_caches(self) -> None: ...
+    def ping_fields(self) -> tuple[Any, ...]: ...
 
 
 class _Connection(PeerChannel):
     def __init__(
-        self, stream: TlsStream, early: Sequence[bytes], take: Callable[[int, memoryview], None]
+        self,
+        stream: TlsStream,
+        early: Sequence[bytes],
+        take: Callable[[int, memoryview], None],
+        ping: Callable[[], object],
     ) -> None:
         super().__init__(stream)
-        self._early, self._take_frame = early, take
+        self._early, self._take_frame, self._ping = early, take, ping
         self.goodbye: Goodbye | None = None
 
     async def _read(self) -> None:
@@ -78,11 +83,15 @@ class _Connection(PeerChannel):
                     if not self.cause:
                         self._take_frame(*frames.split(frame))
 
+        self.ping()
         take([memoryview(frame) for frame in self._early])
         await self.stream.serve(PEER_FRAME_BYTES_MAX, take)
 
     def _on_ping_interval(self) -> None:
-        self.push_now(frames.encode(PeerFrameType.PING, (0,)))
+        self.ping()
+
+    def ping(self) -> None:
+        self.push_now(frames.encode(PeerFrameType.PING, self._ping()))
 
 
 class _Admission(NamedTuple):
@@ -157,6 +166,10 @@ class MemberLink:
     @property
     def is_connected(self) -> bool:
         return self._connection is not None and not self._connection.cause
+
+    @property
+    def is_refused(self) -> bool:
+        return self.refusal is not None
 
     def knows(self, ability: str) -> bool:
         return self.attached is None or ability in self.attached.abilities
@@ -307,6 +320,13 @@ class MemberLink:
 
     # --- frames ---
 
+    def ping(self) -> None:
+        if self._connection is not None and not self._connection.cause:
+            self._connection.ping()
+
+    def _ping_fields(self) -> object:
+        return self._listener.ping_fields() if self._listener and self.knows("confirmations") else (0,)
+
     def _take(self, kind: int, payload: memoryview) -> None:
         connection, listener = self._connection, self._listener
         assert connection is not None
@@ -386,7 +406,7 @@ class MemberLink:
                     other.stream.close()
             self._facts["session"] = found.address, found.id
             self.address, self.attached = found.address, found.attached
-            self._arrived = _Connection(found.stream, found.early, self._take)
+            self._arrived = _Connection(found.stream, found.early, self._take, self._ping_fields)
             return True
         return False
 

@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.cluster.peers import addresses
 from aspenfs.control.command import Call, Command
+from aspenfs.durations import OUTAGE_S_MAX, OUTAGE_S_MIN
 from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX, ClientCredentials, fingerprint
 from aspenfs.features.client_mounts.core.export import (
     FILES,
@@ -94,6 +95,7 @@ class ExportControl:
                 f"a client's root would act as {uid}:{gid}: give --user nobody, or --trust root"
             )
         export = Export(name, paths, uid, gid, trust=trust)
+        export = _with_cache(export, call, before or export)
         if not older:
             export = export.without_older_snapshots(revision, before if older is None else None)
         if former is not None:
@@ -265,6 +267,23 @@ def _trust(call: Call, former: Export | None) -> int:
     if given not in TRUSTS:
         raise errors.InvalidArgument(f"trust: is one of {', '.join(TRUSTS)}")
     return TRUSTS.index(given)
+
+
+def _with_cache(export: Export, call: Call, former: Export) -> Export:
+    """Adds what the clients may read from their cache. A setting that is not given stays as in `former`."""
+    is_cached, outage_s = call.params.get("cached_reads"), call.params.get("outage_reads_s")
+    if not isinstance(is_cached, bool | None):
+        raise errors.InvalidArgument("cached_reads: is true or false")
+    if is_cached and all(path.is_writable for path in export.paths):
+        raise errors.InvalidArgument("--cached-reads applies only to read-only paths: put :ro behind one")
+    if outage_s is None:
+        outage_s = former.outage_s
+    elif type(outage_s) not in (int, float) or not (
+        outage_s == 0 or OUTAGE_S_MIN <= outage_s <= OUTAGE_S_MAX
+    ):
+        raise errors.InvalidArgument("--outage-reads is a duration like 90s or 12h, from 5s to 365d; or 0")
+    is_cached = former.cached_reads if is_cached is None else is_cached
+    return export._replace(cached_reads=is_cached, outage_s=outage_s)
 
 
 def _is_path(value: Any) -> bool:

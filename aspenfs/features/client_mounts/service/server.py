@@ -36,6 +36,7 @@ from aspenfs.features.client_mounts.core.protocol import (
 )
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.channel import ClientChannel
+from aspenfs.features.client_mounts.service.confirmations import PERIOD_S, Confirmations
 from aspenfs.features.client_mounts.service.directories import ExportedDirectories
 from aspenfs.features.client_mounts.service.receipts import Receipts
 from aspenfs.features.client_mounts.service.registry import Grant, Registry
@@ -126,6 +127,9 @@ class ClientServer:
         async with trio.open_nursery() as self._tasks:
             self._is_running.set()
             self._tasks.start_soon(repeat, CHECK_S / 4, self._expire)
+            self._tasks.start_soon(
+                repeat, PERIOD_S, Confirmations(self.member, self._channels.values()).round
+            )
             self._tasks.start_soon(repeat, 0, self.member.changes.round)
             await repeat(0, self._check_certificates)
 
@@ -326,6 +330,8 @@ class ClientServer:
         except errors.AccessDenied as error:
             self._refuse(channel, attach, error)
         except errors.AspenError as error:
+            if isinstance(error, errors.Sealed):
+                channel.notify((Notice.SEALED,))
             self._leave(channel, str(error), may_reclaim=True)
         else:
             is_changed = grant.stored.revision != channel.session.revision

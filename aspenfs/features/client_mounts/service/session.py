@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors, limits
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import SECRETS, ExportPath
-from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, Recovered, ino_of
+from aspenfs.features.client_mounts.core.protocol import CALLS_MAX, SMALL_SECRET_BYTES, Recovered, ino_of
 from aspenfs.features.client_mounts.service.change_feed import ChangeFeed
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.client_mounts.service.registry import Grant
@@ -37,7 +37,6 @@ log = logging.getLogger(__name__)
 HANDLES_MAX: Final = 8192  # of one session
 DRAFTS_MAX: Final = 16  # open secrets of one session that are large or written; each may take 1 MiB
 LOCKS_MAX: Final = 2 * HANDLES_MAX  # locked ranges of one session; the calls under way may pass it
-_SMALL_BYTES: Final = 4096
 
 
 class Member(NamedTuple):
@@ -263,6 +262,13 @@ class Session:
             locks, handles = self.member.files.tree.locks, {opened.fh for opened in files}
             await locks.depart(self.tag, handles, parks=self.may_reclaim, has_grace=has_grace)
 
+    def take_readers(self, handles: Iterable[int]) -> list[Opened]:
+        """Like `take_all`, for those of these files that are open only for reading."""
+        readers = [
+            one for one in handles if one in self.handles and not self.handles[one].flags & os.O_ACCMODE
+        ]
+        return [opened for handle in readers if (opened := self._remove(handle))]
+
     def take_all(self) -> list[Opened]:
         """Removes all open files from the session and from the ledger, for `close`."""
         return [opened for handle in list(self.handles) if (opened := self._remove(handle))]
@@ -283,4 +289,4 @@ async def _close_secret(secret: OpenFile, *, stores: bool) -> None:
 
 
 def _is_large(secret: OpenFile) -> bool:
-    return len(getattr(secret, "content", b"")) > _SMALL_BYTES or isinstance(secret, SecretWriter)
+    return len(getattr(secret, "content", b"")) > SMALL_SECRET_BYTES or isinstance(secret, SecretWriter)

@@ -16,6 +16,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, SECRETS
 from aspenfs.features.client_mounts.core.protocol import (
+    CLOSED_MAX,
     CONTENT_BYTES_MAX,
     DATA_BYTES_MAX,
     ENTRIES_MAX,
@@ -52,6 +53,7 @@ class RemoteFiles:
         self.by_number: dict[int, RemoteFile] = {}
         self.by_inode: dict[RemoteInode, list[RemoteFile]] = {}
         self.with_content: dict[RemoteFile, None] = {}  # oldest first
+        self.closed: list[int] = []  # the handles that the next ping releases
         self._facts = table("client.files")
         self.held: dict[tuple[int, int], Table] = table("client.locks", _decode)  # by tree and inode
         # Lost locks that their owners have not released. They still exclude the other processes of this
@@ -83,7 +85,7 @@ class RemoteFiles:
         self.count_content(file)
 
     def count_content(self, file: "RemoteFile") -> None:
-        if file.content is not None and file.inode.table.tree != SECRETS:
+        if file.content is not None and file.has_handle and file.inode.table.tree != SECRETS:
             self.with_content[file] = None
             if len(self.with_content) > _CONTENTS_MAX:
                 next(iter(self.with_content)).drop_content()
@@ -250,7 +252,9 @@ class RemoteFiles:
         open or release the handles `queued` will be repeated.
         """
         recovers, self.is_clustered = self.link.knows("recovery"), False
+        self.closed.clear()
         for file in self.by_number.values():
+            file.has_handle, file.is_plain = True, False
             if file.number not in kept or file.number in self.moved:
                 if not (recovers and may_reclaim):
                     self.lose_locks(file)
@@ -298,6 +302,7 @@ class RemoteFiles:
     async def lock(self, inode: RemoteInode, wanted: Lock, *, waits: bool) -> None:
         file = self._file(inode, wanted.handle)
         replaced = partial(without_range, owner=wanted, start=wanted.start, end=wanted.end)
+        file.is_plain = False
 
         def done(call: RemoteCall) -> None:
             if call.error is None:
@@ -416,6 +421,9 @@ class RemoteFile(OpenFile):
     answered, and that is committed; `unkept_by` of the last that cannot be replayed. `late_error` is for
     write(2) and close(2); after `end` every call fails.
     """
+
+    has_handle = True  # one that was opened from the cache gets it when it first needs it
+    is_plain = False  # nobody notices a late release: it only reads, is small, and has never locked
 
     def __init__(
         self, files: RemoteFiles, inode: RemoteInode, number: int, flags: int, opener: int = 0
@@ -580,7 +588,16 @@ class RemoteFile(OpenFile):
 
     # --- calls ---
 
+    def need_handle(self) -> None:
+        """Has the member open a file from the cache. A secret keeps its value, and needs none."""
+        if not self.has_handle and self.key[0] != SECRETS:
+            self.has_handle = True
+            self._link.start(RemoteCall("reopen", (self.inode, self.number, self.flags), done=self.reopened))
+
     async def call(self, name: str, *arguments: Any, **settings: Any) -> RemoteCall:
+        self.need_handle()
+        if not self.has_handle:  # it has its content and nothing to sync, so this is about a lock
+            raise errors.NoLocks("a secret has no locks")
         return await self._run(RemoteCall(name, (self.number, *arguments), **settings))
 
     async def _run(self, call: RemoteCall) -> RemoteCall:
@@ -713,10 +730,14 @@ class RemoteFile(OpenFile):
 
     async def copy_from(self, source: "RemoteFile", offset: int, target_offset: int, length: int) -> int:
         self._raise_late_error()
+        if not source.has_handle:
+            raise errors.NotSupported("the kernel copies a file from the cache")
         arguments = source.number, offset, self.number, target_offset, min(length, FILE_BYTES_MAX)
         return int(await self._run_change(self._change("copy", arguments)))
 
     async def seek(self, offset: int, whence: int) -> int | None:
+        if not self.has_handle:
+            return None
         if any(file.flags & os.O_ACCMODE == os.O_RDWR for file in self._files.by_inode[self.inode]):
             await self.inode.table.mount.write_back(self.inode.ino, offset, FILE_BYTES_MAX)  # of mappings
         found: int | None = (await self.call("seek", min(offset, FILE_BYTES_MAX), whence)).result
@@ -750,6 +771,8 @@ class RemoteFile(OpenFile):
             raise self.late_error.with_traceback(None)
 
     async def sync(self, data_only: bool) -> None:
+        if not self.has_handle and self.key[0] == SECRETS:
+            return
         failure = None
         try:
             await self._flush("fsync", bool(data_only))
@@ -762,4 +785,9 @@ class RemoteFile(OpenFile):
 
     async def release(self) -> None:
         self._files.remove(self)
-        self._link.start(RemoteCall("release" if self.end is None else "discard", (self.number,)))
+        if self.is_plain and len(self._files.by_number) < _CONTENTS_MAX:  # far from the member's limit
+            self._files.closed.append(self.number)
+            if len(self._files.closed) >= CLOSED_MAX:
+                self._link.ping()
+        elif self.has_handle:
+            self._link.start(RemoteCall("release" if self.end is None else "discard", (self.number,)))

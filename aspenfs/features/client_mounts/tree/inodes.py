@@ -42,16 +42,37 @@ class RemoteInode:
     """
 
     __slots__ = (
-        "attr", "attr_at_s", "birth_ns", "changed_by", "has_pages", "ino", "is_directory", "number",
-        "parent", "table", "ticket",
+        "attr",
+        "attr_at_s",
+        "birth_ns",
+        "changed_by",
+        "has_pages",
+        "ino",
+        "is_directory",
+        "named_at_s",
+        "number",
+        "parent",
+        "table",
+        "ticket",
+        "version",
     )  # fmt: skip
 
     def __init__(self, table: "RemoteInodes", ino: int, ticket: bytes, parent: int = 0) -> None:
         self.table, self.ino, self.ticket, self.parent = table, ino, ticket, parent or ino
         self.attr: Attr | None = None
-        self.attr_at_s = 0.0
+        self.attr_at_s = self.named_at_s = 0.0  # when its attributes and its name were true
+        self.version = 0  # counts the notices and own calls that have changed it
         self.number = self.birth_ns = self.changed_by = 0
         self.has_pages = self.is_directory = False
+
+    @property
+    def stamp(self) -> object:
+        """Stays the same as long as the answers about this inode hold."""
+        return self.version, self.changed_by
+
+    def supersede(self) -> None:
+        self.attr = None
+        self.version += 1
 
     @property
     def is_top(self) -> bool:
@@ -147,6 +168,7 @@ class RemoteInodes:
         self.by_number.pop(inode.number, None)
         if (former := self.by_number.pop(number, None)) is not None:
             former.number = 0
+            former.supersede()
         inode.number = number
         if number:
             self.by_number[number] = inode
@@ -166,7 +188,7 @@ class RemoteInodes:
         if self._by_ticket.get(inode.ticket) is inode:
             del self._by_ticket[inode.ticket]
         self.bind(inode, 0)
-        inode.attr = None
+        inode.supersede()
 
     def unbind_all(self) -> None:
         """Forgets the numbers of a connection that has ended."""

@@ -49,6 +49,13 @@ class Link(Protocol):
     def is_responsive(self) -> bool:
         """Whether the member was heard so recently that it surely has this client's session."""
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the cluster has refused the token, and has admitted none since."""
+
+    def ping(self) -> None:
+        """Sends the next ping now, if there is a connection."""
+
     def knows(self, ability: str) -> bool:
         """Returns whether the last member has named that one of `ABILITIES`, or True before the first."""
 

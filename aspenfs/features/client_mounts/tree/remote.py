@@ -9,14 +9,23 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.export import SECRETS, Export, ExportPath
-from aspenfs.features.client_mounts.core.protocol import ITEMS_MAX, PATH_ID_BYTES, TREE_SHIFT, Notice
+from aspenfs.features.client_mounts.core.export import FILES, SECRETS, Export, ExportPath
+from aspenfs.features.client_mounts.core.protocol import (
+    CLOSED_MAX,
+    ITEMS_MAX,
+    PATH_ID_BYTES,
+    TREE_SHIFT,
+    Notice,
+)
+from aspenfs.features.client_mounts.tree.cache import GETATTR, ReadCache
 from aspenfs.features.client_mounts.tree.files import RemoteFiles
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall, RemoteStep
 from aspenfs.features.client_mounts.tree.recovery import Recovery
 from aspenfs.limits import LISTING_NAMES_MAX
 from aspenfs.lru import Lru
+from aspenfs.seams import Clock
+from aspenfs.vfs.coherence import STRICT
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.path_tracker import CACHED_PATH
 from aspenfs.vfs.tree import Attr, Invalidation, PathChanged, Tree, Usage
@@ -31,7 +40,14 @@ class RemoteExport:
     """
 
     def __init__(
-        self, link: Link, filesystem: FileSystem, export: Export, owner: tuple[int, int], *, after_crash: bool
+        self,
+        link: Link,
+        filesystem: FileSystem,
+        export: Export,
+        owner: tuple[int, int],
+        clock: Clock,
+        *,
+        after_crash: bool,
     ) -> None:
         self.link, self.filesystem, self.export = link, filesystem, export
         self.owner, self.after_crash = owner, after_crash
@@ -41,6 +57,9 @@ class RemoteExport:
         self.listings: Lru[RemoteInode, Listing] = Lru(LISTED_NAMES_MAX)
         self.usage = Usage(4096, 0, 0, 0, 0)  # the last that a member has reported
         self._versions = 0
+        is_strict = filesystem.coherence.mode == STRICT
+        self.cache = ReadCache(export, lambda: clock.monotonic_ns() / 10**9, is_strict=is_strict)
+        self._secrets_revision: int | None = None  # as of the last confirmation
         self.missing: set[str] = set()  # the exported or mounted paths that lead to no directory
         self.moved: Callable[[], None] = lambda: None  # called when the mounted directory may have left
         self.noticed: Callable[..., None] = lambda *notice: (
@@ -96,6 +115,7 @@ class RemoteExport:
         for inode in inodes:
             if inode is not None:
                 inode.changed_by = max(inode.changed_by, call.order)
+                inode.version += 1
                 if inode not in given:
                     inode.attr = None
 
@@ -119,7 +139,9 @@ class RemoteExport:
                 is_used = (
                     ino == ROOT or inode in self.files.by_inode or inodes.knows(inodes.inode_of(tree, ino))
                 )
-                if inode is not None and not is_used and not inode.is_top:
+                if inode is not None and not is_used and self.cache.needs(inode):
+                    table.unused[ino] = now_s
+                elif inode is not None and not is_used and not inode.is_top:
                     numbers += [inode.number] if inode.number else []
                     self.listings.drop(inode)
                     table.drop(inode)
@@ -139,13 +161,20 @@ class RemoteExport:
             attr = Attr(inode.ino, mode, nlink, *shown, *rest)
             if call.order >= inode.changed_by:
                 inode.attr, inode.attr_at_s = attr, now_s
+                self.cache.keep(inode, GETATTR, attr, inode.stamp)
+            inode.named_at_s = now_s
             inode.birth_ns, inode.is_directory = birth_ns, stat.S_ISDIR(mode)
             found.append((inode, attr))
         call.entries = found
 
     def notice(self, kind: int, number: int = 0, value: Any = None, *later: Any) -> None:
         """Handles a notice about inodes."""
+        if kind == Notice.CONFIRMED:
+            self._confirmed(number, value, *later[:2])
+            return
         self.noticed(kind, number, value, *later)
+        if kind == Notice.SEALED:
+            self.cache.withdraw(SECRETS)
         if kind == Notice.EVERYTHING:
             self.drop_caches()
         if (found := self.tables.get(number >> TREE_SHIFT)) is None:
@@ -200,8 +229,26 @@ class RemoteExport:
         paths = sorted({path.strip("/") for path in self.missing})
         return [(f"the directory {path} is missing", advice) for path in paths]
 
+    def _confirmed(self, time_s: float, is_all_committed: bool, secrets_revision: int, times: Any) -> None:
+        if secrets_revision != self._secrets_revision and SECRETS in self.tables:
+            for secret in self.tables[SECRETS][1].by_ino.values():
+                secret.supersede()
+        self._secrets_revision = secrets_revision
+        for number, (time_ns, ctime_ns) in times:
+            inode = self.tables[FILES][1].by_number.get(number)
+            if inode and inode.attr and inode.attr.ctime_ns == ctime_ns:  # no utimensat(2) has followed
+                inode.attr = inode.attr._replace(atime_ns=max(time_ns, inode.attr.atime_ns))
+        self.cache.confirm(time_s, is_all_committed)
+
+    def ping_fields(self) -> tuple[Any, ...]:
+        closed = self.files.closed[:CLOSED_MAX]
+        del self.files.closed[:CLOSED_MAX]
+        return int(self.cache.now_s() * 1000), closed
+
     def _invalidate(self, tree: Tree, inode: RemoteInode, *, data: bool) -> None:
-        inode.attr = None
+        inode.supersede()
+        for file in self.files.by_inode.get(inode, ()):
+            file.need_handle()  # it keeps a file that has just been removed
         if data:
             inode.has_pages = False
             self.files.data_changed(inode)
@@ -215,9 +262,12 @@ class RemoteExport:
             self._invalidate(tree, inode, data=False)
 
     def drop_caches(self) -> None:
+        if self.link.is_refused:
+            self.cache.withdraw()
         for _, table in self.tables.values():
             for inode in table.by_ino.values():
-                inode.attr, inode.has_pages = None, False
+                inode.supersede()
+                inode.has_pages = False
                 self.name_changed(inode, None)
         for inode in self.files.by_inode:
             self.files.data_changed(inode)
@@ -227,6 +277,10 @@ class RemoteExport:
         """Starts anew with a member that has told this connection nothing yet."""
         may_reclaim = export.includes(self.export)
         is_changed, self.export = export != self.export, export
+        self._secrets_revision = None
+        self.cache.connected(export)
+        if is_changed:
+            self.cache.withdraw()
         for _, table in self.tables.values():
             table.unbind_all()
             if is_changed:

@@ -1,23 +1,31 @@
 """A tree of a client mount: it relays each operation to a member, which runs its barrier and its checks.
 
-It answers by itself only for the stems, and from attributes that came with an earlier answer and have not
-been invalidated since. Open files are in `files.py`.
+It answers by itself only for the stems, and from earlier answers as far as `cache.py` allows.
+Open files are in `files.py`.
 """
 
 import os
 import stat
 from bisect import bisect_left
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, TREES, ExportPath
-from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, XATTR_PREFIX
+from aspenfs.features.client_mounts.core.protocol import (
+    CONTENT_BYTES_MAX,
+    DATA_BYTES_MAX,
+    ENTRIES_MAX,
+    NAMES_MAX,
+    SMALL_SECRET_BYTES,
+    XATTR_PREFIX,
+)
+from aspenfs.features.client_mounts.tree.cache import GETATTR, SECRET_S, Content, Question
 from aspenfs.features.client_mounts.tree.files import RemoteDirectory, RemoteFile
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
-from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.features.client_mounts.tree.link import CALLING_USER, RemoteCall
 from aspenfs.features.client_mounts.tree.remote import LISTED_NAMES_MAX, RemoteExport
 from aspenfs.features.client_mounts.tree.values import RemoteKey, RemoteSecret
 from aspenfs.limits import NAME_BYTES_MAX
@@ -28,12 +36,14 @@ from aspenfs.vfs.coherence import SHARED_TIMEOUT_S, STRICT
 from aspenfs.vfs.listings import place_of
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.processes import is_only_looking
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 from aspenfs.vfs.values.files import O_DRAFT
 
 _LISTED_S: Final = 0.25  # for which a listing may hand on cached attributes
-_SECRET_ATTR_S: Final = 0.05  # as on a member: no notice tells of a secret's change
+_SECRET_ATTR_S: Final = 0.05  # as on a member: a secret's change has no notice of its own
+_NAME_S_MIN: Final = 0.001  # `PathTracker` has a name checked only if it has a timeout
 _ACL_BYTES_MAX: Final = 4 << 20  # in the cache
 _TIME_MAX: Final = (1 << 63) - 1
 _NAMESPACES: Final = (XATTR_PREFIX, b"trusted.", b"security.", b"system.")  # of xattr(7)
@@ -56,6 +66,8 @@ class RemoteTree(Tree):
         self._stem = Attr(ROOT, stat.S_IFDIR | 0o555, 2, 0, 0, 0, 0, 0, now_ns, now_ns, now_ns)
         self._is_strict = remote.filesystem.coherence.mode == STRICT
         self._acls: Lru[tuple[int, bytes, int], bytes] = Lru.of_bytes(_ACL_BYTES_MAX)
+        self._cache = remote.cache
+        self._exported_inodes: dict[ExportPath, RemoteInode] = {}  # to which the paths have last led
         remote.add(self, self._inodes)
 
     def _call(self, name: str, *arguments: Any, **settings: Any) -> Any:
@@ -67,17 +79,19 @@ class RemoteTree(Tree):
         """Returns for how long an inode's cached attributes stay valid."""
         if inode.attr is None or self._is_strict:
             return 0.0
-        is_secret = self._inodes.tree == SECRETS and not stat.S_ISDIR(inode.attr.mode)
-        return max(
-            0.0, inode.attr_at_s + (_SECRET_ATTR_S if is_secret else SHARED_TIMEOUT_S) - self._link.now_s()
-        )
+        age_s, confirmed_s = self._link.now_s() - inode.attr_at_s, self._cache.left_s(inode)
+        if self._inodes.tree != SECRETS or inode.is_directory:
+            return max(SHARED_TIMEOUT_S - age_s, confirmed_s)
+        is_kept = age_s < SECRET_S and self._cache.may_be_stale(inode)  # a version may expire by the clock
+        return max(_SECRET_ATTR_S - age_s, min(confirmed_s, _SECRET_ATTR_S) if is_kept else 0.0)
 
     def timeouts_of(self, ino: int) -> tuple[float, float] | None:
         inode = self._inodes.by_ino.get(ino)
         if inode is None or self._is_strict:
             return None
         is_cached = self.checks_paths or (inode.attr is not None and stat.S_ISDIR(inode.attr.mode))
-        return SHARED_TIMEOUT_S if is_cached else 0.0, self._left_s(inode)
+        name_s = max(_NAME_S_MIN, inode.named_at_s + SHARED_TIMEOUT_S - self._link.now_s())
+        return name_s if is_cached else 0.0, self._left_s(inode)
 
     def _entry(self, call: RemoteCall, parent: int = 0) -> Attr:
         """Returns the newest attributes of the first entry of an answer."""
@@ -86,14 +100,90 @@ class RemoteTree(Tree):
         newest: Attr = inode.attr or attr
         return newest
 
+    def _named(self, inode: RemoteInode, parent: int, left_s: float) -> Attr:
+        """Returns the attributes for a name from the cache, which the kernel may use for `left_s`."""
+        inode.parent, inode.named_at_s = parent, self._link.now_s() + left_s - SHARED_TIMEOUT_S
+        attr: Attr = inode.attr or self._cache.last(inode, GETATTR)
+        return attr
+
+    def _read(
+        self,
+        inode: RemoteInode,
+        question: Question,
+        fetch: Callable[[], Awaitable[Any]],
+        is_due: bool = False,
+    ) -> Awaitable[Any]:
+        if not self._cache.keeps(inode):
+            return self._cache.fetch(inode, question, fetch)
+        return self._cache.read(inode, question, fetch, is_due=is_due)
+
+    async def _result(self, call: str, ino: int, *name: bytes) -> Any:
+        inode = self._inodes.find(ino)
+
+        async def fetch() -> Any:
+            with suppress(errors.NoAttribute):
+                return (await self._call(call, inode, *name)).result
+            return None
+
+        if (result := await self._read(inode, _asked(call, *name), fetch)) is None:
+            raise errors.NoAttribute(*name)
+        return result
+
+    async def refresh(self, inode: RemoteInode, question: Question) -> None:
+        """Repeats a call, so that the cache has its present answer. It sets the task's `CALLING_USER`."""
+        CALLING_USER.set(question.user)
+        match question.call:
+            case "lookup":
+                await self.lookup(inode.ino, question.name)
+            case "getattr":
+                await self._getattr(inode)
+            case "listing":
+                await self.before_listing(inode.ino)
+                await self.lookup_all(inode.ino, self.list_names(inode.ino, None, NAMES_MAX)[0])
+            case "open":
+                await (await self._open_kept(inode, os.O_RDONLY)).release()
+            case _:
+                await self._result(question.call, inode.ino, *filter(None, [question.name]))
+
     # --- reading ---
+
+    async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        directory = None if parent in self._inodes.stems else self._inodes.find(parent)
+        child = directory and self._cache.child(directory, name)
+        if child and caller and self._left_s(child) and self._may_skip(parent, name, child, caller.pid):
+            return self._named(child, parent, self._cache.left_s(child))
+        return await self.lookup(parent, name)
+
+    def _may_skip(self, parent: int, name: bytes, child: RemoteInode, thread: int) -> bool:
+        """Whether a LOOKUP needs no call, because the kernel might as well have had the name itself."""
+        assert child.attr is not None
+        if self.checks_paths:
+            paths, inode_of = self._remote.filesystem.paths, self._mount.inode_of
+            if not paths.will_check((inode_of(parent), name), inode_of(child.ino), child.attr.mode, thread):
+                return False
+        elif not child.is_directory:
+            return False
+        return self._cache.is_read_only(child) or is_only_looking(thread)
+
+    async def _look_up(self, directory: RemoteInode, name: bytes) -> Attr:
+        question, fetched = Question("lookup", name), list[Attr]()
+
+        async def fetch() -> RemoteInode | None:
+            with suppress(errors.NotFound):
+                call = await self._remote.call_by_path("lookup", directory, name)
+                fetched.append(self._entry(call, directory.ino))
+                return call.entries[0][0]
+            return None
+
+        last = self._cache.last(directory, question)
+        if (child := await self._read(directory, question, fetch, last and not self._left_s(last))) is None:
+            raise errors.NotFound(name)
+        return fetched[0] if fetched else self._named(child, directory.ino, self._cache.left_s(directory))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         name = _checked(name)
         if (stem := self._inodes.stems.get(parent)) is None:
-            return self._entry(
-                await self._remote.call_by_path("lookup", self._inodes.find(parent), name), parent
-            )
+            return await self._look_up(self._inodes.find(parent), name)
         if (below := stem.get(name)) is None:
             raise errors.NotFound(name)
         if isinstance(below, ExportPath):
@@ -101,6 +191,17 @@ class RemoteTree(Tree):
         return self._stem._replace(ino=below)
 
     async def _exported(self, parent: int, path: ExportPath) -> Attr:
+        fetch = partial(self._fetch_exported, parent, path)
+        if (inode := self._exported_inodes.get(path)) is None:
+            return await fetch()
+        is_kept = inode.is_directory or self._cache.may_be_stale(inode)
+        if is_kept and self._left_s(inode) and (left_s := self._cache.left_s(inode)):
+            self._cache.find(inode, GETATTR)  # it is in use
+            return self._named(inode, parent, left_s)
+        attr: Attr = await self._read(inode, GETATTR, fetch, is_due=True)
+        return attr
+
+    async def _fetch_exported(self, parent: int, path: ExportPath) -> Attr:
         def done(call: RemoteCall) -> None:
             for inode, attr in call.entries:
                 if inode.is_directory:
@@ -109,7 +210,9 @@ class RemoteTree(Tree):
                     call.entries = [(top, attr._replace(ino=top.ino))]
 
         reference = self._inodes.tops.get(path.id, (0, path.id))
-        return self._entry(await self._call("getattr", reference, done=done), parent)
+        call = await self._call("getattr", reference, done=done)
+        self._exported_inodes[path] = call.entries[0][0]
+        return self._entry(call, parent)
 
     async def getattr(self, ino: int) -> Attr:
         if ino in self._inodes.stems:
@@ -117,13 +220,19 @@ class RemoteTree(Tree):
         inode = self._inodes.find(ino)
         if inode.attr is not None and self._left_s(inode):
             return inode.attr
+        return await self._getattr(inode)
+
+    async def _getattr(self, inode: RemoteInode) -> Attr:
+        async def fetch() -> Attr:
+            return self._entry(await self._call("getattr", inode))
+
         try:
-            call = await self._call("getattr", inode)
+            attr: Attr = await self._read(inode, GETATTR, fetch, is_due=True)
         except errors.NotFound:
             if inode in self._files.by_inode and self.checks_paths:
                 raise errors.Stale("this file was removed before another member could open it") from None
             raise
-        return self._entry(call)._replace(ino=ino)
+        return attr._replace(ino=inode.ino)
 
     def birth_time_ns(self, ino: int) -> int:
         return inode.birth_ns if (inode := self._inodes.by_ino.get(ino)) else 0
@@ -134,7 +243,7 @@ class RemoteTree(Tree):
         return parent if parent in inodes.stems or self._mount.knows(parent) else ino
 
     async def readlink(self, ino: int) -> bytes:
-        return bytes((await self._call("readlink", self._inodes.find(ino))).result)
+        return bytes(await self._result("readlink", ino))
 
     async def statfs(self) -> Usage:
         return await self.statfs_at(0, self)
@@ -163,14 +272,29 @@ class RemoteTree(Tree):
         if ino in self._inodes.stems:
             return
         inode = self._inodes.find(ino)
+        if not self._cache.keeps(inode):
+            await self._fetch_listing(inode)
+            return
+
+        async def fetch() -> Listing | None:
+            await self._fetch_listing(inode)
+            await self.prepare_listing(ino)
+            return self._remote.listings.get(inode)
+
+        if (listing := await self._read(inode, _asked("listing"), fetch)) is not None:
+            self._keep(inode, listing)
+
+    async def _fetch_listing(self, inode: RemoteInode) -> None:
         listing = self._remote.listings.get(inode)
         is_fresh = (
             listing and not listing.is_outdated and self._link.now_s() - listing.at_s < SHARED_TIMEOUT_S / 2
         )
         version = listing.member_version if listing and is_fresh else None
-        await self._remote.call_by_path("listing", inode, version, None, done=partial(self._listed, inode))
+        await self._remote.call_by_path(
+            "listing", inode, version, None, done=partial(self._listed, inode, inode.stamp)
+        )
 
-    def _listed(self, inode: RemoteInode, call: RemoteCall) -> None:
+    def _listed(self, inode: RemoteInode, stamp: object, call: RemoteCall) -> None:
         if call.result is None:
             return
         version, names, cursor, found = call.result
@@ -185,24 +309,30 @@ class RemoteTree(Tree):
         listing.is_outdated = call.order < inode.changed_by
         self._keep(inode, listing)
         if found is not None and not listing.is_outdated:
-            self._looked_up(inode, names, found, call)
+            self._looked_up(inode, stamp, names, found, call)
 
     def _keep(self, inode: RemoteInode, listing: Listing) -> None:
         self._remote.listings.keep(inode, listing, min(len(listing.names) + 8, LISTED_NAMES_MAX))
 
     def _looked_up(
-        self, inode: RemoteInode, names: Sequence[bytes], found: Sequence[bool], call: RemoteCall
+        self,
+        inode: RemoteInode,
+        stamp: object,
+        names: Sequence[bytes],
+        found: Sequence[bool],
+        call: RemoteCall,
     ) -> None:
         listing, entries = self._remote.listings.get(inode), iter(call.entries)
         for name, exists in zip(names, found, strict=True):
-            if exists:
-                child = next(entries)[0]
+            child = next(entries)[0] if exists else None
+            self._cache.keep(inode, Question("lookup", name), child, stamp)
+            if child is not None:
                 child.parent = inode.ino
                 if listing is not None and name in listing.names and call.order >= inode.changed_by:
                     listing.names[name] = child
 
     def rewind_listing(self, ino: int) -> None:
-        inode = self._inodes.by_ino.get(ino)
+        inode = None if self._cache.serves_copy else self._inodes.by_ino.get(ino)
         if inode is not None and (listing := self._remote.listings.get(inode)) and listing.is_outdated:
             self._remote.listings.drop(inode)
 
@@ -245,15 +375,20 @@ class RemoteTree(Tree):
             return await super().lookup_all(ino, names)
         inode, found = self._inodes.find(ino), dict[bytes, Attr | None]()
         listing, oldest_s = self._remote.listings.get(inode), self._link.now_s() - _LISTED_S
+        for name in names if self._cache.keeps(inode) else ():
+            if (answer := self._cache.usable(inode, Question("lookup", name))) is None:
+                continue
+            if answer.value is None or self._cache.serves_copy or self._left_s(answer.value):
+                found[name] = answer.value and self._named(answer.value, ino, self._cache.left_s(inode))
         for name in names if listing and not self._is_strict else ():
             if listing and (child := listing.names.get(name)) and child.attr and child.attr_at_s > oldest_s:
                 found[name] = child.attr
         while missing := [name for name in names if name not in found][:ENTRIES_MAX]:
             wanted = list(dict.fromkeys([*missing, *_following(listing, missing[-1])]))[:ENTRIES_MAX]
 
-            def done(call: RemoteCall, wanted: Sequence[bytes] = wanted) -> None:
+            def done(call: RemoteCall, wanted: Sequence[bytes] = wanted, stamp: object = inode.stamp) -> None:
                 if call.error is None:
-                    self._looked_up(inode, wanted, call.result, call)
+                    self._looked_up(inode, stamp, wanted, call.result, call)
 
             call = await self._call("lookup_all", inode, wanted, done=done)
             entries = iter(call.entries)
@@ -311,6 +446,8 @@ class RemoteTree(Tree):
         self._remote.changing(call, *inodes, *(directory for directory, _ in names))
         for directory, name in names:
             self._remote.name_changed(directory, name)
+            if call.error is None:
+                self._cache.name_changed(directory, name)
 
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
         return self._entry(await self._change_name("mknod", parent, name, mode), parent)
@@ -355,11 +492,53 @@ class RemoteTree(Tree):
     # --- opening ---
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        inode = self._inodes.find(ino)
+        if self._cache.keeps(inode) and not flags & (os.O_ACCMODE | os.O_TRUNC):
+            return await self._open_kept(inode, flags)
+        return await self._open_at_member(ino, flags)
+
+    async def _open_kept(self, inode: RemoteInode, flags: int) -> RemoteFile:
+        """Opens a file for reading from the cache, or else at the member, and then keeps its content."""
+        question, opened = _asked("open"), list[RemoteFile]()
+
+        async def fetch() -> Content:
+            attr = self._cache.last(inode, GETATTR)
+            file = await self._open_at_member(inode.ino, flags)
+            former, data = self._cache.find(inode, question), file.content
+            try:
+                if isinstance(file, RemoteKey):
+                    data = (await file.load()).content
+                elif data is None and former is not None and self._cache.is_valid(former):
+                    data = former.value.data
+                elif data is None and attr is not None and attr.size <= DATA_BYTES_MAX:
+                    data = (await file.call("read", 0, DATA_BYTES_MAX)).result
+            except errors.AspenError:  # the file is open, and a read reports the error
+                attr = None
+            except BaseException:
+                await file.release()
+                raise
+            opened.append(file)
+            origin = file.origin if isinstance(file, RemoteKey) else 0
+            content = Content(data, attr, origin, file.direct_io, self._cache.now_s())
+            return content if content.is_of(inode.attr) else content._replace(attr=None)
+
+        content: Content = await self._read(inode, question, fetch)
+        if opened:
+            return opened[0]
+        file = self._file_type(self._files, inode, self._files.new_number(), flags)
+        file.content, file.direct_io, file.keep_cache = content.data, content.direct_io, True
+        file.has_handle = file.needs_flush = False
+        if isinstance(file, RemoteKey):
+            file.origin = content.origin
+        self._files.add(file)
+        return file
+
+    async def _open_at_member(self, ino: int, flags: int) -> RemoteFile:
         file = await self._open(ino, flags)
         if isinstance(file, RemoteSecret) and not flags & os.O_ACCMODE:
             try:
                 await file.load()  # a large one takes a second call
-            except errors.AspenError as error:
+            except BaseException as error:
                 await file.release()
                 if not isinstance(error, errors.Lost):
                     raise
@@ -381,12 +560,21 @@ class RemoteTree(Tree):
             if flags & os.O_TRUNC:
                 self._remote.changing(call, inode)
                 self._files.data_changed(inode)
-            if call.error is None:
+            if call.error is None and is_given_up:
+                self._link.start(RemoteCall("discard", (arguments[1],)))
+            elif call.error is None:
                 opened.append(self._opened(call, inode, arguments[1], flags))
                 if flags & os.O_TRUNC and flags & os.O_ACCMODE and not flags & O_DRAFT:
                     opened[0].opened_changed(call.order)
 
-        await self._remote.call_by_path("open", *arguments, check=check, done=done)
+        is_given_up = False
+        try:
+            await self._remote.call_by_path("open", *arguments, check=check, done=done)
+        except BaseException:  # the start of an outage ends the wait, but not the call
+            is_given_up = True
+            for file in opened:
+                await file.release()
+            raise
         return opened[0]
 
     def _opened(self, call: RemoteCall, inode: RemoteInode, number: int, flags: int) -> RemoteFile:
@@ -400,6 +588,9 @@ class RemoteTree(Tree):
         file.direct_io, file.keep_cache, file.needs_flush, content = call.result
         if call.order >= inode.changed_by or not self.checks_paths:
             file.content = content
+        if call.name == "open" and call.entries and not flags & (os.O_ACCMODE | os.O_TRUNC):
+            small = SMALL_SECRET_BYTES if isinstance(file, RemoteSecret) else CONTENT_BYTES_MAX
+            file.is_plain = call.entries[0][1].size <= small and self._link.knows("confirmations")
         self._files.add(file)
         return file
 
@@ -459,7 +650,7 @@ class RemoteTree(Tree):
             return value
         if not name.startswith(XATTR_PREFIX) or ino in self._inodes.stems:  # the kernel asks at each write
             raise errors.NoAttribute(name)
-        return bytes((await self._call("getxattr", self._inodes.find(ino), name)).result)
+        return bytes(await self._result("getxattr", ino, name))
 
     async def _acl(self, ino: int, name: bytes) -> bytes:
         """Returns an ACL whose ids are this host's, or nothing. The kernel asks again after each lookup."""
@@ -469,14 +660,14 @@ class RemoteTree(Tree):
         if (value := self._acls.get(key)) is None:
             value = b""
             with suppress(errors.NoAttribute, errors.NotSupported):
-                value = bytes((await self._call("getxattr", self._inodes.find(ino), name)).result)
+                value = bytes(await self._result("getxattr", ino, name))
             self._acls.keep(key, value, len(value))
         return value
 
     async def listxattr(self, ino: int) -> Sequence[bytes]:
         if ino in self._inodes.stems:
             return ()
-        return tuple((await self._call("listxattr", self._inodes.find(ino))).result)
+        return tuple(await self._result("listxattr", ino))
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         await self._change_xattr("setxattr", ino, name, value)
@@ -514,6 +705,10 @@ class RemoteTree(Tree):
 
     def forgotten(self, ino: int) -> None:
         self._inodes.unused.setdefault(ino, self._link.now_s())
+
+
+def _asked(call: str, name: bytes = b"") -> Question:
+    return Question(call, name, CALLING_USER.get())
 
 
 def _checked(name: bytes) -> bytes:

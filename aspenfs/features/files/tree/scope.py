@@ -1,12 +1,14 @@
 """The `Scope` by which client mounts reach a part of files/."""
 
 import stat
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.files.tree.tree import FilesTree, is_atime_only
+from aspenfs.state_machine.types import Event
 from aspenfs.vfs.scopes import ExportedPath
 from aspenfs.vfs.tree import Attr, Invalidation, Step
 
@@ -83,6 +85,19 @@ class FilesScope:
     async def set_maker(self, ino: int, record: bytes) -> Attr:
         await self.tree.setxattr(ino, _MAKER, record)
         return await self.tree.getattr(ino)
+
+    async def is_all_committed(self) -> bool:
+        """Whether no other node has `nowsync` and a delegation, and so changes that are not in the log."""
+        delegations = self.tree.volume.delegations
+        await delegations.ask(())  # it begins to follow their grants
+        return not delegations.has_nowsync_peers()
+
+    def access_times(self, events: Iterable[Event]) -> Iterator[tuple[int, tuple[int, int]]]:
+        """Yields the inodes of which only the access time has changed, each with its atime and ctime."""
+        for event in events:
+            if event.record and event.key.startswith(layout.INODE_PREFIX) and is_atime_only(event):
+                inode = layout.unpack_inode(event.record.value)
+                yield int.from_bytes(event.key[3:], "big"), (inode.atime, inode.ctime)
 
     def describe(self, ino: int) -> bytes:
         return ino.to_bytes(6, "big")

@@ -495,7 +495,7 @@ class FilesTree(Tree):
             yield Invalidation(parent=ino, name=key[11:], child=child)
             yield Invalidation(ino=ino)
         elif kind == layout.INODE_PREFIX:
-            if not _is_atime_only(event):
+            if not is_atime_only(event):
                 yield Invalidation(ino=ino, data=_size(event.record) != _size(event.previous))
         elif kind == layout.XATTR_PREFIX:
             yield Invalidation(ino=ino)
@@ -503,7 +503,7 @@ class FilesTree(Tree):
             yield Invalidation(ino=ino, data=True)
 
 
-def _is_atime_only(event: Event) -> bool:
+def is_atime_only(event: Event) -> bool:
     """Whether only an access time has changed. Then nothing is invalidated: an invalidation during a read(2)
     makes the kernel go on with the old size, which a process with a lock must not see."""
     record, previous = event.record, event.previous

@@ -1,0 +1,128 @@
+"""Decides when a client whose export has `outage_reads` answers from its cache, and keeps that current.
+
+An outage begins when no confirmation has come for a while, and ends with the next one. The duration counts
+from the last time at which all kept answers were true, so it bounds their age.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Awaitable
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.client_mounts.tree.cache import Answer
+from aspenfs.features.client_mounts.tree.remote import RemoteExport
+from aspenfs.features.client_mounts.tree.tree import RemoteTree
+from aspenfs.host.display import utc
+from aspenfs.host.periodic import repeat
+
+log = logging.getLogger(__name__)
+
+_POLL_S: Final = 0.25
+_SILENT_POLLS: Final = 15  # an election takes less. They are counted, since a sleep of this host is no outage
+_REST_S_MIN, _REST_S_MAX = 1.0, 10.0  # after a refresh, which gets a fifth of the time
+_FIRST: Final = {"listing": 0, "lookup": 1, "getattr": 2}  # their answers save later calls
+
+
+class ClientOutageReads:
+    """Implements `tree.cache.ClientOutage`."""
+
+    def __init__(self, remote: RemoteExport) -> None:
+        self._remote, self._cache = remote, remote.cache
+        self._polls, self._current_s = 0, -math.inf
+        self._waiting: set[trio.CancelScope] = set()
+
+    @property
+    def _has_begun(self) -> bool:
+        return self._polls >= _SILENT_POLLS and not self._remote.link.is_refused
+
+    @property
+    def serves_copy(self) -> bool:
+        return self._has_begun and self._left_s() > 0
+
+    def _left_s(self) -> float:
+        return max(0.0, self._current_s + self._remote.export.outage_s - self._cache.now_s())
+
+    def end(self) -> None:
+        if self._has_begun:
+            log.info("a member with a majority is back, and reads are current again")
+            self._remote.drop_caches()  # the kernel may have superseded answers
+        self._polls = 0
+
+    async def wait(self, call: Awaitable[object]) -> bool:
+        with trio.CancelScope() as scope:
+            self._waiting.add(scope)
+            try:
+                await call
+            finally:
+                self._waiting.remove(scope)
+        return not scope.cancelled_caught
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(repeat, _POLL_S, self._poll)
+            await repeat(_REST_S_MIN, self._refresh)
+
+    async def _poll(self) -> float | None:
+        if not self._remote.export.outage_s:
+            return _REST_S_MIN
+        self._polls += 1
+        if self.serves_copy:
+            if self._polls == _SILENT_POLLS:
+                log.info("no member with a majority: reads come from the cache for %d s", self._left_s())
+            for scope in self._waiting:
+                scope.cancel()
+        elif self._has_begun and self._current_s > -math.inf:
+            self._current_s = -math.inf
+            self._cache.withdraw()
+        return None
+
+    async def _refresh(self) -> float | None:
+        """Repeats the calls whose answers are superseded, also for inodes that have taken another's name."""
+        cache, seen = self._cache, set[Answer]()
+        confirmed_s, began_s = cache.confirmed_s, cache.now_s()
+        if not self._remote.export.outage_s or self._has_begun or not self._remote.link.is_connected:
+            return None
+        while due := [one for one in cache.answers if self._is_due(one) and one not in seen]:
+            seen.update(due)
+            for answer in sorted(due, key=lambda one: _FIRST.get(one.question.call, len(_FIRST))):
+                tree = self._remote.tables[answer.inode.table.tree][0]
+                assert isinstance(tree, RemoteTree)
+                try:
+                    if answer in cache.answers and self._is_due(answer):
+                        await tree.refresh(answer.inode, answer.question)
+                except errors.ClusterError:
+                    return None
+                except errors.AspenError:
+                    if self._is_due(answer):
+                        cache.drop(answer)
+        self._current_s = max(self._current_s, confirmed_s)
+        return min(_REST_S_MIN + 4 * (cache.now_s() - began_s), _REST_S_MAX)
+
+    def _is_due(self, answer: Answer) -> bool:
+        inode = answer.inode
+        is_known = answer.is_superseded and inode.table.by_ino.get(inode.ino) is inode
+        return is_known and self._cache.keeps(inode) and not self._cache.is_valid(answer)
+
+    # --- status ---
+
+    def figures(self) -> dict[str, int]:
+        if not self._remote.export.outage_s:
+            return {}
+        return {
+            "outage_reads_active": int(self.serves_copy),
+            "outage_reads_left_seconds": int(self._left_s()),
+        }
+
+    def warnings(self) -> list[tuple[str, str]]:
+        """Returns a cause and advice during an outage."""
+        advice = "bring a member with a majority back"
+        if self.serves_copy:
+            end = utc(time.time_ns() + int(self._left_s() * 10**9))
+            cause = f"outage_reads: the mount reads what it has read before until {end}"
+            return [(cause, f"{advice}; changes and revocations do not reach this host")]
+        cause = "outage_reads: the duration has expired or the daemon was restarted, so reads fail"
+        return [(cause, advice)] if self._has_begun else []
