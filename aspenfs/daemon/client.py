@@ -272,6 +272,8 @@ class Client:
 
     async def _finish(self, *, hands_over: bool) -> None:
         """Waits for the writes that are on their way. For a successor the session stays at the member."""
+        if hands_over:
+            self._remote.files.commit()  # the successor does not inherit the written bytes
         with trio.move_on_after(_LAST_CALLS_S):
             while self._link.has_changes if hands_over else self._link.is_busy and self._link.is_connected:
                 await pause()
@@ -379,6 +381,7 @@ class Client:
                 "connections_total": link.connection_count,
                 "lost_files_total": lost_files,
                 "lost_locks_total": lost_locks,
+                "uncommitted_bytes": remote.files.kept_bytes,
                 "handles": len(self._filesystem.handles),
                 "inodes_known": len(self._filesystem.inodes.known),
                 "invalidations_pending": self._notifier.statistics().pending,
