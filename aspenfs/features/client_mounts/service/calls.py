@@ -779,6 +779,8 @@ class ClientCall:
         opened.sync_failure, opened.is_resumed = failure if is_loss else None, False
         if failure is not None:
             raise failure
+        if self._session.tag and opened.fh and (known := self._cache.known.get(opened.number)) is not None:
+            await self._give_again(known)  # the state onto which the client may replay its next write
 
     async def release(self, handle: int) -> None:
         await self._session.release(handle, stores=True)
