@@ -182,7 +182,8 @@ def run(arguments):
     assert aspen("issue", "show", "app", str(OPEN + 1))["title"] == "Ours"
     assert len(aspen("patch", "show", "app", str(OPEN))["revisions"]) == 2
     refs = ("ls-remote", "--heads", "--tags")
-    assert git(work, *refs, str(path)) == git(work, *refs, gitea.remote("ann/app"))
+    theirs = git(work, *refs, gitea.remote("ann/app")).splitlines()
+    assert git(work, *refs, str(path)).splitlines() == [one for one in theirs if "\t" in one]  # no warning
 
     # Gitea migrates from itself as it does from GitHub.
     source = {"clone_addr": f"{gitea.url}/ann/app", "service": "gitea", "auth_token": token}
