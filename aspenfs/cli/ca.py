@@ -45,7 +45,8 @@ def rotate(settings: GlobalOptions, overlap_s: int | None, as_json: bool) -> Non
     with failures(), settings.client() as client:
         client.timeout_s = max(client.timeout_s, _PATIENCE_S)
         params: dict[str, Any] = {"overlap_s": overlap_s} if overlap_s else {}
-        result = client.follow("ca.rotate", _ignore if as_json else click.echo, **params)
+        method = "ca.overlap" if overlap_s else "ca.rotate"
+        result = client.follow(method, _ignore if as_json else click.echo, **params)
     if as_json:
         print_json({"expires": utc(result["expires_ns"])})
     else:

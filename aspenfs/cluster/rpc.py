@@ -92,6 +92,7 @@ class ClusterControl:
             "member.find": self.member_find,
             "leader.transfer": self.leader_transfer,
             "ca.rotate": self.ca_rotate,
+            "ca.overlap": self.ca_rotate,  # a daemon that would ignore `overlap_s` refuses this name
         }
 
     # --- tickets ---

@@ -58,6 +58,7 @@ _DRAIN_SECONDS = 3  # programs wait meanwhile
 # The methods whose repetition would act again, or be refused although its caller lacks the result.
 _DRAINED = frozenset(
     {"secrets.request", "hook.replay", "leader.transfer", "client.add", "export.create", "hook.ticket.create"}
+    | {"client.rotate"}
 )
 
 

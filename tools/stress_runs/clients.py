@@ -29,7 +29,7 @@ from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import DEADLINE_S, new_cluster
 from tools.stress_runs import client_programs
 
-QUICK = "--minutes 0 --pause 1 --events export,token,ca"
+QUICK = "--minutes 0 --pause 1 --haste 3 --events export,token,ca"
 EVENTS = ("cut", "export", "token", "reboot", "ca", "sleep", "kill")
 HOME = "files/work"
 WAIT_S = 300
@@ -38,8 +38,9 @@ CUT_S = 6  # longer than a connection bears silence
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", type=float, default=5)
-    parser.add_argument("--pause", type=float, default=15, help="seconds between events")
+    parser.add_argument("--pause", type=float, default=5, help="seconds between events")
     parser.add_argument("--sleep", type=float, default=60, help="seconds for which a client sleeps")
+    parser.add_argument("--haste", type=float, default=1, help="the programs work so many times as fast")
     parser.add_argument("--events", default=",".join(EVENTS), help="default: %(default)s")
     parser.add_argument("--options", default="hard", help="of the clients' mounts; default: %(default)s")
     parser.add_argument("--logs", type=Path, metavar="DIR", help="copy the daemons' logs there at the end")
@@ -57,7 +58,9 @@ class Program:
         self.stored_at_s = self.excused_until_s = 0.0
         command = [sys.executable, "-IS", client_programs.__file__, name, str(host.number)]
         self.process = subprocess.Popen(
-            [*command, host.mountpoint / HOME], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            [*command, host.mountpoint / HOME, str(scene.haste)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
         )
         CLEANUP.callback(self.process.kill)
         self.reader = threading.Thread(target=self._read, args=[scene], daemon=True)
@@ -83,6 +86,7 @@ class Scene:
     def __init__(self, arguments):
         self.counts, self.event, self.sleep_s = Counter(findings=0), "start", arguments.sleep
         self.told, self._reported = defaultdict(dict), set()  # by file, and by place in it: an item
+        self.haste = arguments.haste
         self.cluster = new_cluster(3, usable_network(5))
         open_secrets(self.cluster.start())
         self.member, self.paths = self.cluster[1], [HOME]
