@@ -212,6 +212,14 @@ def git_by_path(person):
     return probe
 
 
+def mkdir_in_forge(person):
+    def probe():
+        with acting_as(person.uid):
+            return succeeds((person.site.node.mountpoint / f"forge/made{next(_numbers)}.git").mkdir)
+
+    return probe
+
+
 def users_socket(person):
     with acting_as(person.uid):
         path = choose_socket({}, person.uid, str(person.site.node.state))
@@ -325,6 +333,12 @@ ENTRANCES = [
             "uid with a role",
             "forge/service/tracker_rpc",
             call("tracker.list", name="app", kind="issue"),
+        ),
+        (
+            "mkdir in forge/",
+            "uid with policies",
+            "forge/service/path_rights forge/tree/folders",
+            mkdir_in_forge,
         ),
         ("topics/", "uid", "topics/tree/tree", file("topics/t/stream")),
         ("an open publish", "uid", "", open_file("topics/t/publish", "wb", lambda one: one.write(b"m\n"))),

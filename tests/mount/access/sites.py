@@ -47,10 +47,9 @@ class Site:
         self.node.options = f"{self.server.options},{etcd}"
         self.context = ssl.create_default_context(cafile=self.server.certificate)
         open_secrets(cluster.start())
-        admin.write(
-            "sys/policy/work", policy="".join(rule(one, "read", "list", "update", "sudo") for one in AREAS)
-        )
-        admin.write("sys/policy/barred", policy="".join(rule(one, "deny") for one in AREAS))
+        work = "".join(rule(one, "read", "list", "update", "sudo") for one in AREAS)
+        admin.write("sys/policy/work", policy=work + rule("forge/made*", "create", "sudo"))
+        admin.write("sys/policy/barred", policy="".join(rule(one, "deny") for one in (*AREAS, "forge/made*")))
         admin.write("sys/auth/userpass", type="userpass")
         admin.write("secret/data/app", data={"value": "v"})
         admin.write("sys/mounts/ssh", type="ssh")
