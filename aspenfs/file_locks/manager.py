@@ -286,12 +286,15 @@ class Locks:
     def take_over(self, handles: Collection[int]) -> None:
         """Goes on with the locks of the previous daemon, after its session was taken over. `handles` are
         those that are still open. Requests that were waiting are withdrawn, because they are read again.
+        A crash can drop the handle of a client that goes on, so its locks are parked.
         """
         own = self.store.node_id
 
         def still_held(table: Table) -> Table:
             return tuple(
-                lock for lock in table if lock.host != own or (not lock.ticket and lock.handle in handles)
+                lock
+                for lock in table
+                if lock.host != own or (not lock.ticket and (lock.handle in handles or tag_of(lock)))
             )
 
         in_rows = self.tables.take_over(still_held)
@@ -300,6 +303,12 @@ class Locks:
             if not self.store.alone:  # the state may lack a delegation, under which the records count
                 self.queues.in_doubt.add(ino)
             self.queues.enter(ino, LockChange(still_held))
+        for ino in {*in_rows, *self.tables.records}:
+            locks = *self.tables.recorded(ino), *self.tables.rows(ino).table
+            if gone := {one.handle for one in locks if one.host == own and tag_of(one)}.difference(handles):
+                self.queues.enter(ino, Departure(own, gone, self.volume.now()))
+        for ino, lost in list(self.losses.forfeited.items()):
+            self.losses.set_forfeited(ino, tuple(lock for lock in lost if lock.handle in handles))
 
     async def publish(self) -> None:
         """Moves the locks from memory into rows after other nodes have joined. Their lock requests wait for
