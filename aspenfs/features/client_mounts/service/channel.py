@@ -268,6 +268,8 @@ class ClientChannel(PeerChannel):
         self.session.note_outcome(wire.number, failure, result)
 
     def _is_slow(self, wire: WireCall) -> bool:
+        if wire.name == "lock":  # a grant waits for this member's kernel, and for ever after the unmount
+            return True
         if wire.name in ("flush", "fsync"):
             opened = self.session.handles.get(wire.arguments[0])
             return opened is not None and opened.target.is_sync_repeatable

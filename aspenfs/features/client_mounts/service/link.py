@@ -566,7 +566,7 @@ class MemberLink:
             listener.synced(set(goodbye.synced))
         for order, pending in sent.items():
             pending.call.is_in_doubt = (
-                goodbye is None or order in goodbye.begun or pending.call.name == LOCK_WAIT
+                goodbye is None or order in goodbye.begun or pending.call.name in ("lock", LOCK_WAIT)
             )
         self._queue = deque(one for one in (*sent.values(), *self._queue) if one.call.name != "reopen")
         for call in self.waiting():
