@@ -336,7 +336,7 @@ class ClientServer:
         else:
             is_changed = grant.stored.revision != channel.session.revision
             if is_changed and channel.session.is_narrowed_by(grant):
-                self._leave(channel, "the export was narrowed", may_reclaim=False)
+                self._leave(channel, "the export was changed", may_reclaim=False)
             elif is_changed:
                 self._keep_waiting(channel, "the export was changed")
             elif trio.current_time() >= self._renews_at.get(key, float("inf")):
