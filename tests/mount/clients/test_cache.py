@@ -186,7 +186,7 @@ def test_the_cache_gives_no_secret_after_its_right_has_ended(
             assert wait_for(lambda: host.figure("outage_reads_active"), WAIT_S)
         with paused(member):
             assert wait_for(lambda: host.member() is None, WAIT_S)
-            assert cause != "expired" or wait_for(lambda: "expired" in str(host.call("status")), WAIT_S)
+            assert cause != "expired" or wait_for(lambda: "has expired" in str(host.call("status")), WAIT_S)
             assert not wait([reading := pool.submit(read)], 1).done
         open_secrets(cluster)
         assert reading.result() == "hunter2"

@@ -51,6 +51,8 @@ class ClientOutageReads:
             log.info("a member with a majority is back, and reads are current again")
             self._remote.drop_caches()  # the kernel may have superseded answers
         self._polls = 0
+        if self._current_s == -math.inf:  # the cache was empty, so it needs no refresh first
+            self._current_s = self._cache.confirmed_s
 
     async def wait(self, call: Awaitable[object]) -> bool:
         with trio.CancelScope() as scope:
