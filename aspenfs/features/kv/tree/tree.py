@@ -390,6 +390,7 @@ class KVTree(Tree):
 
     def replaced(self) -> None:
         self.space.changes += 1
+        self.space.find_new_directories(self.space.facts.get("markers"))
         if self.rights is not None:
             self.rights.forget()
 

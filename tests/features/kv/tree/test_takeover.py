@@ -232,3 +232,23 @@ async def test_a_mounted_subtree_goes_on_and_learns_of_new_directories(node):
         before = (await node.fs.getattr(ROOT_INODE))[1].ctime_ns
         await node.put(key)
         assert (await node.fs.getattr(ROOT_INODE))[1].ctime_ns > before
+
+
+@pytest.mark.parametrize("gap", ["takeover", "state transfer"])
+def test_a_private_directory_does_not_get_the_inode_of_one_that_it_has_replaced_unseen(gap):
+    async def main():
+        node, names = Node(), (b"replaced", b"closed", b"private")
+        for name in names:
+            await node.fs.mkdir(await node.inode(), name, 0o700 if name == b"private" else 0o755, ROOT)
+        await node.put("implicit/key")
+        before = {name: await node.inode(name.decode()) for name in (*names, b"implicit")}
+        node.crash()
+        other = KVTree(node.store, node.clock)
+        await other.rmdir(other.root, b"replaced")
+        await other.mkdir(other.root, b"replaced", 0o700, ROOT)
+        for name in b"closed", b"implicit":
+            await other.setattr((await other.lookup(other.root, name)).ino, SetAttr(mode=0o700), ROOT)
+        node.start() if gap == "takeover" else node.fs.replaced()
+        assert [name for name in before if await node.inode(name.decode()) != before[name]] == [b"replaced"]
+
+    trio.run(main)
