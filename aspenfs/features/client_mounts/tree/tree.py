@@ -443,6 +443,8 @@ class RemoteTree(Tree):
         inodes: Sequence[RemoteInode | None],
         call: RemoteCall,
     ) -> None:
+        if isinstance(call.error, errors.ReadOnly):  # git and Python try this at each run
+            return
         self._remote.changing(call, *inodes, *(directory for directory, _ in names))
         for directory, name in names:
             self._remote.name_changed(directory, name)
