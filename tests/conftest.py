@@ -114,6 +114,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for kind, files in kinds.items()
         for index, path in enumerate(files)
     }
+    starts |= {path: 0 for path, some in tests.items() if getattr(some[0].module, "STARTS_FIRST", False)}
     items.sort(key=lambda item: (starts[item.path], item.path))
 
 

@@ -32,6 +32,7 @@ from tests.support.sizes import sized
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
+STARTS_FIRST = True  # with --long, this file takes most of the run
 
 # The number of members, of which the second has `nowsync`; and the hosts, as `Fleet` takes them. Most tests
 # change something on their first host and look on the second; those of paths look on the third.
