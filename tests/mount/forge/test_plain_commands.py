@@ -32,6 +32,30 @@ def test_the_umask_decides_whether_a_repository_is_private(mount):
     git(forge, "ls-remote", "u022.git", uid=NOBODY)
     refused(forge, "ls-remote", "u077.git", uid=NOBODY)
     assert json.loads(mount.aspen("forge", "show", "u077", "--json"))["readers"] == ["root"]
+    assert not run(forge, "sh", "-c", "umask 022; mkdir u.git; umask 077; git init --bare u.git").returncode
+    refused(forge, "ls-remote", "u.git", uid=NOBODY)
+
+
+def test_neither_a_pruning_fetch_nor_rm_takes_anything_from_a_patch(mount, tmp_path):
+    forge, work = mount.mountpoint / "forge", make(tmp_path / "work")
+    bare, patch = forge / "pruned.git", forge / "pruned/patches/1"
+    git(work, "branch", "gone")
+    git(forge, "clone", "--mirror", work, bare)
+    git(work, "branch", "-d", "gone")
+    git(work, "checkout", "--detach")
+    git(work, "commit", "--allow-empty", "-m", "proposed")
+    git(work, "push", bare, "HEAD:refs/for/main")
+    for name in (names := ("labels/bug", "assignees/ann", "reviewers/bob")):
+        (patch / name).touch()
+    (patch / "state").write_text("closed")
+    git(bare, "config", "fetch.prune", "true")
+    git(bare, "remote", "update")
+    assert not (bare / "refs/heads/gone").exists()
+    (patch / "state").write_text("open")  # that needs its refs
+
+    assert run(forge, "rm", "-rf", "pruned").returncode
+    for name in names:
+        (patch / name).unlink()
 
 
 class WithPassword(BaseHTTPRequestHandler):
@@ -115,6 +139,10 @@ def test_a_user_creates_and_renames_what_the_policies_allow(own_mount):
         "mv home/nobody/roots.git team/",
     ):
         assert not succeeds(line), line
-    assert succeeds("mv home/nobody/b.git team/")
+    assert succeeds("cd home/nobody && mkdir -p x/y && mv b.git x/y/ && mv x z && mv z/y/b.git ../../team/")
+    assert "home/nobody/z/y/b" in [
+        json.loads(line).get("details", {}).get("new_name")
+        for line in own_mount.aspen("audit", "search", "nobody", "--json").splitlines()
+    ]
     listed = {one["name"]: one["admins"] for one in json.loads(own_mount.aspen("forge", "list", "--json"))}
     assert listed == {"home/nobody/roots": ["root"], "team/a": ["nobody"], "team/b": ["nobody"]}

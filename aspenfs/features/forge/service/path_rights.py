@@ -13,8 +13,8 @@ async def permit_caller(core: AccessCore, caller: Caller, operation: SecretsOper
     path = f"{scopes.PATH}/{name}"
 
     def allows(authorizer: Authorizer) -> bool:
-        if path.endswith("/"):
-            return authorizer.may_create_below(path.removesuffix("/"))
+        if path.endswith("/") and authorizer.may_create_below(path.removesuffix("/")):
+            return True  # by a rule for longer paths; one such as forge/* matches the folder itself
         return authorizer.may_sudo(operation, path)
 
     if caller.uid not in (0, os.geteuid()):  # these have the control socket, also while secrets are sealed

@@ -7,7 +7,8 @@ folder, so an empty one exists only on the host that made it.
 import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
@@ -191,10 +192,8 @@ class WritableFolder(RepositoryFolder):
 
         is_folder = isinstance(self._find(os.fsdecode(name)), RepositoryFolder)
         repositories, folders = moved(forge.names(path) if is_folder else [path]), moved(self._empty_at(path))
-        with (
-            logging_refusal(caller.uid, name),
-            self._audited(caller, "forge.rename", name=path, new_name=new_path),
-        ):
+        audited = partial(self._audited, caller, "forge.rename")
+        with logging_refusal(caller.uid, name), audited(name=path, new_name=new_path):
             for folder in (*folders, *folders.values()):
                 await self._permit(caller, SecretsOperation.CREATE, f"{folder}/")
             for old, new in repositories.items():
@@ -204,6 +203,7 @@ class WritableFolder(RepositoryFolder):
             for old, new in folders.items():
                 self._empty[new] = self._empty.pop(old, caller.uid)
             for old, new in repositories.items():
-                await forge.rename(old, new, who)
-                await self._settle(new)
+                with audited(name=old, new_name=new) if is_folder else nullcontext():
+                    await forge.rename(old, new, who)
+                    await self._settle(new)
         self._keep(self.path, caller.uid)

@@ -41,6 +41,11 @@ def test_credentials_are_stripped(url, stored):
     assert strip_credentials(b"url = " + url + rest) == b"url = " + stored + rest
 
 
+def test_a_description_loses_only_its_credentials():
+    text = b"\tdescription = See https://%bci, ask a@b\\nhttps://ci\\nWhy?\\nc@d\n"
+    assert strip_credentials(text % b"ann:hunter2@") == text % b""
+
+
 @pytest.mark.parametrize(
     "text",
     [

@@ -35,6 +35,10 @@ _SSH_PASSWORD: Final = re.compile(rb"(ssh://[^/:@\[]+):[^/\n]*(?=@)")
 # A user's name can be a token too. The second form is a password with a slash that was not escaped.
 _USER: Final = re.compile(rb"(?<!ssh)://([^/\n]*|[^/:\[\n]*:(?!\d*/).*)@")
 _QUERY: Final = re.compile(rb'(://[^?\s]*)\?(?:[^"\\\s]|\\")*')
+_DESCRIPTION: Final = b"\tdescription = "
+_SPACE: Final = re.compile(rb"(\s|\\[nt])")
+_FETCHES_ALL: Final = re.compile(rb"^(?=\tfetch = \+?refs/\*:refs/\*$)", re.MULTILINE)
+_SPARES_PATCHES: Final = b"\tfetch = ^refs/patches/* # added by aspenfs\n"
 
 
 class _Setting(NamedTuple):
@@ -65,7 +69,7 @@ def own_settings(content: bytes) -> bytes:
 
     Raises NotPermitted if it changes one of those, or has a setting that is not allowed.
     """
-    settings = _parse(content)
+    settings = _parse(content.replace(_SPARES_PATCHES, b""))
     own = [one for one in settings if one not in _FIXED]
     refused = [one for one in own if not _ALLOWED.fullmatch(one.name)]
     if refused := refused or [one for one in _FIXED if one not in settings]:
@@ -80,7 +84,16 @@ def own_settings(content: bytes) -> bytes:
 
 def strip_credentials(settings: bytes) -> bytes:
     """Removes user, password and query from each URL. The user of SSH stays, since it is no secret."""
-    return _QUERY.sub(rb"\1", _USER.sub(b"://", _SSH_PASSWORD.sub(rb"\1", settings)))
+    return b"".join(
+        _QUERY.sub(rb"\1", _USER.sub(b"://", _SSH_PASSWORD.sub(rb"\1", part)))
+        for line in settings.splitlines(keepends=True)
+        for part in (_SPACE.split(line) if line.startswith(_DESCRIPTION) else [line])
+    )
+
+
+def sparing_patches(settings: bytes) -> bytes:
+    """Excludes the refs of patches from each remote of `clone --mirror`, whose fetches would prune them."""
+    return _FETCHES_ALL.sub(_SPARES_PATCHES, settings)
 
 
 def stored_settings(repository: Repository, uid: int) -> bytes:

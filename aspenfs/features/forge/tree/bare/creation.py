@@ -7,8 +7,11 @@ and until the repository has a ref or an issue.
 
 import os
 import re
+import stat
 from typing import Final
 
+from aspenfs.access.core.audit.acts import administering, by_process
+from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repositories import Forge, is_unused
 from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.tree.bare.config import stored_settings
@@ -73,6 +76,15 @@ class Creation:
     def hides_head(self, caller: Caller) -> bool:
         is_recent = self._forge.clock.monotonic_ns() - self._hidden_ns < HIDDEN_NS
         return is_recent and self._headless == (caller.uid, caller.pid)
+
+    async def follow_umask(self, mode: int, caller: Caller, who: Principal) -> None:
+        """Makes the repository private if `git init` writes a HEAD with a stricter mode than `mkdir` had."""
+        settings = self._repository.settings
+        if self.hides_head(caller) and not mode & stat.S_IROTH and settings.readers == ("*",):
+            params = {"name": settings.name, "readers": [who.name]}
+            with administering(by_process(who.subject, caller.pid), "forge.set", params):
+                await self._forge.change(settings.name, who, readers=[who.name])
+                await self._forge.store.committed(self._forge.store.revision)
 
     def note_create(self, path: bytes, flags: int, caller: Caller) -> bool:
         """Follows the steps of `git init`. Returns whether the new file is to be discarded."""

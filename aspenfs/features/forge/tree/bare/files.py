@@ -24,7 +24,7 @@ from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.objects.storage import StoredBytes
 from aspenfs.features.forge.core.refs.packed import without_patches
 from aspenfs.features.forge.core.refs.tags import packed_refs
-from aspenfs.features.forge.tree.bare.config import stored_settings
+from aspenfs.features.forge.tree.bare.config import sparing_patches, stored_settings
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
     DERIVED_DIRECTORIES,
@@ -264,7 +264,8 @@ class BareDirectory(BareNode):
         text = CONFIG + UNHIDE_PATCHES * area.hides_patches(caller)
         if caller is not None and (stored := stored_settings(area.repository, caller.uid)):
             own = area.creation.unstored_settings(caller) or stored
-            return OwnConfigFile(area, caller.uid, text + own, is_stored=own == stored)
+            text += sparing_patches(own) if area.ref_below(PATCHES[:-1]) else own
+            return OwnConfigFile(area, caller.uid, text, is_stored=own == stored)
         return FixedContentFile(area, (b"config", text), text)
 
     async def _packed(self, caller: Caller | None) -> ForgeNode:

@@ -101,6 +101,8 @@ class GitWriteHandler:
         creates.
         """
         area = self.area
+        if path == b"HEAD.lock":
+            await area.creation.follow_umask(mode, self._caller, self._who)
         if area.creation.note_create(path, flags, self._caller):
             return self._new_file(mode, TEMPLATE_BYTES_MAX)
         is_copy = area.creation.is_copied(path, self._caller)

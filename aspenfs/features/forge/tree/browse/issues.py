@@ -3,7 +3,7 @@
 import json
 import re
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -32,6 +32,7 @@ from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
 LISTED_MAX: Final = 1_000  # of each state
 _ITEM: Final = re.compile(rb"([1-9][0-9]{0,9})(-[^.]*)?")
+REMOVAL_NS: Final = 60_000_000_000  # for `rm -r` to get from the title of an item to its labels
 _COMMENT: Final = re.compile(rb"([0-9]{4})-.*\.md")
 
 
@@ -105,6 +106,9 @@ class ItemNode(BrowseNode):
     def modified_ns(self) -> int:
         return self.item.updated_ns
 
+    def removal_key(self, caller: Caller) -> Hashable:
+        return self.view.area.id, self.number, caller.uid, caller.pid
+
     def line(self, name: str, text: str) -> ForgeNode:
         """Returns a read-only file that contains `text` and a newline."""
         return StaticTextFile(self.view, (self.key, name, text), f"{text}\n".encode(), self.item.created_ns)
@@ -133,6 +137,15 @@ class ItemDirectory(ItemNode, EditableDirectory):
 
     async def names(self) -> Sequence[bytes]:
         return [*self.fields(), *self.others()]
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        """Notes a refusal: `rm -r` goes on after it, and comes to the labels, which are listed later."""
+        try:
+            await super().unlink(name, caller)
+        except errors.NotPermitted:
+            now_ns = self.view.area.forge.clock.monotonic_ns()
+            self.view.workspace.refused_removals.keep(self.removal_key(caller), now_ns)
+            raise
 
     def _events(self) -> ForgeNode:
         stored = self.view.tracker.events(self.number)
@@ -197,7 +210,10 @@ class LabelsDirectory(ItemNode):
         return LabelFile(self.view, (self.key, name), self.modified_ns), OpenLabelFile(b"")
 
     async def unlink(self, name: bytes, caller: Caller) -> None:
+        refused_ns = self.view.workspace.refused_removals.get(self.removal_key(caller))
         with self.view.changing(caller.uid):
+            if refused_ns is not None and self.view.area.forge.clock.monotonic_ns() < refused_ns + REMOVAL_NS:
+                raise errors.NotPermitted(f"{self.item.kind} {self.number} cannot be removed: close it")
             await self._change(caller, [], [_decoded(name)])
 
     async def rename(

@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.nodes import ForgeNode
 from aspenfs.limits import MIB
+from aspenfs.lru import Lru
 from aspenfs.vfs.buffer import Buffer
 
 DRAFTS_MAX: Final = 32  # of one user; then the oldest one goes
@@ -55,6 +56,8 @@ class EditWorkspace:
         self._open = Counter[int]()
         self._held_bytes = Counter[int]()
         self._records: dict[tuple[int, Hashable], Any] = {}
+        # When a process last tried to remove a file of an issue or patch, by `ItemNode.removal_key`.
+        self.refused_removals = Lru[Hashable, int](REFUSALS_MAX)
 
     def record_drafts(self, records: dict[tuple[int, Hashable], Any]) -> None:
         """Keeps the names of drafts in a table of the ledger, and takes over those that are in it as lost.
