@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from aspenfs import errors
 from aspenfs.file_locks.delegations import holders_to_recall
-from aspenfs.file_locks.parking import GRACE_NS, includes, parked, tag_of
+from aspenfs.file_locks.parking import GRACE_NS, includes, parked, tag_of, with_tag
 from aspenfs.limits import LOCKS_MAX
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
@@ -80,7 +80,8 @@ class Departure(DelegationEnd):
 
 class Reclaim(DelegationEnd):
     """Replaces all locks and requests with a tag by the first of `choices` that those locks include, whose
-    index is then `chosen`. A lapsed lock counts only if the file has not changed since it lapsed.
+    index is then `chosen`. A lapsed lock counts only if the file has not changed since it lapsed. A lock
+    without a tag counts if the choices name its own handle.
     """
 
     def __init__(self, tag: int, choices: Sequence[Table], changed_ns: int) -> None:
@@ -95,6 +96,11 @@ class Reclaim(DelegationEnd):
         return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
+        handles = {(lock.host, lock.handle) for wanted in self._choices for lock in wanted}
+        table = tuple(
+            with_tag(lock, tag_of(lock) or self._tag) if (lock.host, lock.handle) in handles else lock
+            for lock in table
+        )
         held = [lock for lock in (*table, *self._lapsed) if tag_of(lock) == self._tag and not lock.ticket]
         rest, self.chosen = tuple(lock for lock in table if tag_of(lock) != self._tag), None
         for index, wanted in enumerate(self._choices):

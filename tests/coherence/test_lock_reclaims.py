@@ -126,3 +126,15 @@ def test_a_lock_that_its_client_does_not_reclaim_is_free_at_once():
 
 def test_a_lapsed_lock_is_not_kept_for_ever():
     assert by_age(parked([MINE], 0), KEPT_NS + GRACE_NS) == ((), ())
+
+
+@pytest.mark.parametrize("is_delegated", [False, True])
+def test_a_lock_from_an_older_release_gets_its_tag_only_through_its_own_handle(is_delegated):
+    async def test(hosts, a, b, c):
+        assert not await reclaims(b)
+        assert not await reclaims(a, MINE._replace(handle=MINE.handle + 1))
+        assert await reclaims(a)
+        await depart(a)
+        assert await reclaims(b)
+
+    with_holder(test, lock(7, end=9), is_delegated=is_delegated)

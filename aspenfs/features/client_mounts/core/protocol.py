@@ -39,6 +39,7 @@ NAMES_MAX: Final = 2048  # of one page of a listing
 CONTENT_BYTES_MAX: Final = 64 * KIB  # of a file that comes with the answer to its open
 CLOSED_MAX: Final = 32  # handles that one ping releases
 SMALL_SECRET_BYTES: Final = 4 * KIB  # a session has only few larger ones open
+DESCRIPTION_AT: Final = PATH_ID_BYTES + 16  # in a ticket, behind the MAC
 TICKET_BYTES_MAX: Final = 2 * KIB
 XATTR_PREFIX: Final = b"user."
 _LOGIN_FIELDS: Final = {"jwt": ("role", "jwt"), "approle": ("role_id", "secret_id"), "cert": ("name", "")}

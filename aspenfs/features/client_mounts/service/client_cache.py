@@ -14,7 +14,13 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS, ExportPath
-from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, TREE_SHIFT, Notice, Reference
+from aspenfs.features.client_mounts.core.protocol import (
+    DESCRIPTION_AT,
+    PATH_ID_BYTES,
+    TREE_SHIFT,
+    Notice,
+    Reference,
+)
 from aspenfs.features.client_mounts.service.session import HANDLES_MAX, Session
 from aspenfs.limits import MIB
 from aspenfs.vfs.scopes import Scope
@@ -22,7 +28,7 @@ from aspenfs.vfs.tree import Invalidation, Tree
 
 INODES_MAX: Final = 2 * HANDLES_MAX  # of one connection; the client is told to drop the oldest one
 REMOVED_BYTES_MAX: Final = 32 * MIB  # of the removed keys among them
-_MAC_BYTES: Final = 16
+_MAC_BYTES: Final = DESCRIPTION_AT - PATH_ID_BYTES
 
 
 @dataclass(slots=True)
@@ -96,14 +102,15 @@ class ClientCache:
             number = 0
         if number in self.known:
             return self.known[number]
-        path = self._session.paths.get(ticket[:PATH_ID_BYTES])
-        description = ticket[PATH_ID_BYTES + _MAC_BYTES :]
-        is_root = len(ticket) == PATH_ID_BYTES
+        path, present = self._session.paths.get(ticket[:PATH_ID_BYTES], (None, None))
+        description = ticket[DESCRIPTION_AT:]
+        # For an absorbed path of kv/ its client would have two inodes, which take the number from each other.
+        is_root = len(ticket) == PATH_ID_BYTES and path and (path == present or path.tree == FILES)
         if path is None or not (is_root or hmac.compare_digest(ticket, self._ticket(path, description))):
             raise errors.Stale("this ticket is not one of this export")
         await self._session.member.coherence.barrier()  # another member may have given it a moment ago
         scope = self._session.scopes[path.tree]
-        known = self.keep(path, await scope.root(path) if is_root else scope.resolve(description))
+        known = self.keep(present or path, await scope.root(path) if is_root else scope.resolve(description))
         self._notify((Notice.BOUND, known.number, ticket))
         return known
 

@@ -1,6 +1,6 @@
 """The exports and the tokens of their clients. They are sealed rows beside the policies:
 
-    export/NAME    msgpack [the export, the key of its tickets]
+    export/NAME    msgpack [the export, the key of its tickets, `narrowed_at`, `absorbed`]
     client/NAME    msgpack [name of the export, accessor of the token, accessors of those that it replaces]
 
 A token is admitted to an export if its policies allow `read` on `exports/NAME`. Each export has a policy
@@ -38,6 +38,7 @@ from aspenfs.state_machine.retry import Retry
 _EXPORTS, _CLIENTS = "export/", "client/"
 _KEY_BYTES: Final = 32
 _EXPORTS_KEPT: Final = 1_000
+_ABSORBED_MAX: Final = 256
 CLIENTS_AT_ONCE: Final = (TXN_OPS_MAX - 2) // 6  # in a transaction: six rows each, an export and its policy
 _RENEWED_BELOW: Final = 0.9  # of its TTL; so a token ends about a TTL after its last use
 _READS: Final = ("read", "list")
@@ -46,9 +47,22 @@ _UPDATE: Final = SecretsOperation.UPDATE
 
 
 class StoredExport(NamedTuple):
+    """`narrowed_at` is the last revision whose replacement has taken a right away. `absorbed` has the paths
+    that were since replaced by a directory above them, and whose tickets still hold.
+    """
+
     export: Export
     key: bytes
     revision: int
+    narrowed_at: int = 0
+    absorbed: Sequence[bytes] = ()
+
+    def history_after(self, export: Export) -> tuple[int, list[bytes]]:
+        """Returns `narrowed_at` and `absorbed` of the export that replaces this one."""
+        if not export.includes(self.export):
+            return self.revision, []
+        gone = [path for path in self.export.in_snapshots if path not in export.in_snapshots]
+        return self.narrowed_at, [*self.absorbed, *gone][-_ABSORBED_MAX:]
 
     @property
     def owner(self) -> ExportOwner:
@@ -119,9 +133,9 @@ class Registry:
             return known
         if (entry := await storage.get(_EXPORTS + name)) is None:
             return None
-        fields, key, *_ = msgpack.unpackb(entry.value)
+        fields, key, *history = msgpack.unpackb(entry.value)
         export = await self._with_companions(Export.from_fields(fields))
-        return self._exports.keep(name, StoredExport(export, key, entry.revision))
+        return self._exports.keep(name, StoredExport(export, key, entry.revision, *history[:2]))
 
     async def _with_companions(self, export: Export) -> Export:
         mounts, found = (await self._opened()).mounts, list[bytes]()
@@ -165,9 +179,8 @@ class Registry:
             by, _UPDATE, policy, lambda who: who.may(_UPDATE, policy, {"policy": text})
         )
         rows = (await self._opened()).policies.rows(f"export-{export.name}", text)
-        await storage.commit(
-            rows | {row: msgpack.packb((export, key))}, {row: former.revision if former else 0}
-        )
+        value = msgpack.packb((export, key, *(former.history_after(export) if former else ())))
+        await storage.commit(rows | {row: value}, {row: former.revision if former else 0})
 
     async def check_policy(self, export: str) -> None:
         """Raises AlreadyExists if the name of an export's policy is taken by one that somebody wrote."""

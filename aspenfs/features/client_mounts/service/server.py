@@ -266,7 +266,7 @@ class ClientServer:
         store, grant = self.resources.store, session.grant
         if not session.name:
             session.name = self.member.secrets.core.entropy.random_bytes(protocol.ID_BYTES)
-            identity = b"locks\0%b %b" % (mount_id.hex().encode(), grant.holder.encode())
+            identity = f"locks\0{mount_id.hex()} {grant.stored.narrowed_at} {grant.holder}".encode()
             session.tag = make_tag(hmac.digest(grant.stored.key, identity, "sha256"))
             self._recoverable[session.key] = session.name, session.tag, None
         for ending in [over for one, over in self._endings.items() if one.tag == session.tag]:

@@ -93,7 +93,7 @@ class Session:
     user: ExportUser
     names_users = False  # whether its client has that ability
     scopes: tuple[Scope, ...]
-    paths: Mapping[bytes, ExportPath]  # by id
+    paths: dict[bytes, tuple[ExportPath, ExportPath]]  # by id: that of a ticket, and the one that has it now
     _secrets: SecretsScope
 
     def __init__(self, member: Member, key: bytes, salt: bytes, revision: int) -> None:
@@ -111,7 +111,9 @@ class Session:
         """Prepares the session for a new connection from the host `remote`, or for a new token."""
         member, export = self.member, grant.stored.export
         self.grant, self.user = grant, ExportUser(export.uid, export.gid)
-        self.paths = {path.id: path for path in export.reachable}
+        absorbed = (ExportPath(path, is_writable=False) for path in grant.stored.absorbed)
+        self.paths = {path.id: (path, above) for path in absorbed if (above := export.covering(path))}
+        self.paths |= {path.id: (path, path) for path in export.reachable}
         caller = CallerCredentials(grant.identity.shown, remote=remote, client=grant.client)
         if self.is_admitted:  # its drafts stay visible
             self._secrets.tree.set_client(caller)
@@ -126,7 +128,7 @@ class Session:
         if not self.is_admitted:  # its files are opened again, under the new rights
             return False
         old, new = self.grant.stored, grant.stored
-        return old.key != new.key or not new.export.includes(old.export)
+        return (old.key, old.narrowed_at) != (new.key, new.narrowed_at) or not new.export.includes(old.export)
 
     def widen(self, grant: Grant) -> bool:
         """Keeps the open files under a changed export. Returns False if the session must end instead."""

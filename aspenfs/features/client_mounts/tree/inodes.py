@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, TREES, Export, ExportPath
-from aspenfs.features.client_mounts.core.protocol import PATH_ID_BYTES, ino_of
+from aspenfs.features.client_mounts.core.protocol import DESCRIPTION_AT, PATH_ID_BYTES, ino_of
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr
 
@@ -123,6 +123,11 @@ class RemoteInodes:
             self.tops[path.id] = directory
         return self.tops.get(path.id, directory)
 
+    def _key(self, ticket: bytes) -> bytes:
+        """An inode of kv/ stays the same when it comes to lie below another exported path."""
+        is_described = self.tree == KV and len(ticket) > DESCRIPTION_AT
+        return bytes(PATH_ID_BYTES) + ticket[DESCRIPTION_AT:] if is_described else ticket
+
     def _stable_ino(self, number: int) -> int:
         ino = ino_of(number)
         while self.tree == FILES and ino in self.by_ino and self.by_ino[ino].is_top:
@@ -143,7 +148,7 @@ class RemoteInodes:
         if inode is None or (inode.is_top and not ticket.startswith(inode.ticket)):
             ino = self._stable_ino(number)
             is_stable = self.tree == FILES or ino == ROOT
-            inode = self.by_ino.get(ino) if is_stable else self._by_ticket.get(ticket)
+            inode = self.by_ino.get(ino) if is_stable else self._by_ticket.get(self._key(ticket))
             if inode is None:
                 self._last_ino += not is_stable
                 ino = ino if is_stable else self._last_ino
@@ -161,7 +166,11 @@ class RemoteInodes:
         if ticket in self.tops:
             return self.tops[ticket]
         ino = self._stable_ino(number)
-        return self.by_ino.get(ino) if self.tree == FILES or ino == ROOT else self._by_ticket.get(ticket)
+        return (
+            self.by_ino.get(ino)
+            if self.tree == FILES or ino == ROOT
+            else self._by_ticket.get(self._key(ticket))
+        )
 
     def bind(self, inode: RemoteInode, number: int) -> None:
         """Gives an inode its number at the member; 0 takes it away."""
@@ -176,17 +185,17 @@ class RemoteInodes:
     def set_ticket(self, inode: RemoteInode, ticket: bytes) -> None:
         if inode.ino == ROOT or inode.is_top:  # it keeps the ticket of its path
             return
-        if self._by_ticket.get(inode.ticket) is inode:
-            del self._by_ticket[inode.ticket]
+        if self._by_ticket.get(self._key(inode.ticket)) is inode:
+            del self._by_ticket[self._key(inode.ticket)]
         inode.ticket = ticket
         if ticket and self.tree != FILES:
-            self._by_ticket[ticket] = inode
+            self._by_ticket[self._key(ticket)] = inode
         self.mount.inode_changed(inode.ino)
 
     def drop(self, inode: RemoteInode) -> None:
         del self.by_ino[inode.ino]
-        if self._by_ticket.get(inode.ticket) is inode:
-            del self._by_ticket[inode.ticket]
+        if self._by_ticket.get(self._key(inode.ticket)) is inode:
+            del self._by_ticket[self._key(inode.ticket)]
         self.bind(inode, 0)
         inode.supersede()
 

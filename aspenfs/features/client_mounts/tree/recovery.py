@@ -43,7 +43,7 @@ class Recovery:
         if found.receipt is not None:
             self._read(Receipt(*found.receipt[: len(Receipt._fields)]))
         missing = await self._find_missing()
-        has_all_locks = await self._reclaim(missing)
+        has_all_locks = await self._reclaim(missing, are_untagged=not former[1])
         if former[1] not in (b"", found.name):
             await self._ask({0: RemoteCall("reclaimed", ())})
         self._replay(missing, has_all_locks=has_all_locks)
@@ -138,12 +138,14 @@ class Recovery:
 
     # --- locks ---
 
-    async def _reclaim(self, missing: Mapping[RemoteInode, list[RemoteCall] | None]) -> bool:
-        """Returns False if a lock is lost."""
+    async def _reclaim(
+        self, missing: Mapping[RemoteInode, list[RemoteCall] | None], *, are_untagged: bool
+    ) -> bool:
+        """Returns False if a lock is lost. Those that were taken with release 0.3.0 get their tag here."""
         files, calls, releases = self._files, dict[RemoteInode, RemoteCall](), self._releases(missing)
         for inode, (file, *_) in files.by_inode.items():
             held = files.held.get(file.key, ())
-            if any(lock.handle in files.moved for lock in held):
+            if any(are_untagged or lock.handle in files.moved for lock in held):
                 choices = held, _after(releases.get(inode, ()), held)
                 wire = [[(lock.handle, lock_fields(lock)) for lock in table] for table in choices]
                 calls[inode] = RemoteCall("reclaim", (held[0].handle, wire))
