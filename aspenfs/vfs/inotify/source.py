@@ -128,6 +128,10 @@ class ChangeSource(ABC):
 
     # --- for a tree of a client ---
 
+    def may_return(self, ino: int) -> bool:
+        """Whether an inode stands for a path, so that its watches go on while nothing is there."""
+        return False
+
     async def fetch(
         self, watched: Set[int], new: Set[int], since_s: float
     ) -> Sequence[tuple[Sequence[Change], bool]]:

@@ -130,9 +130,9 @@ class Watches:
             del self.unclosed[place]
         has_removals, self._has_removals = self._has_removals, False
         for count, inode in enumerate(self._watched - self._doubted if has_removals else (), 1):
-            entry = self._shown.get(inode, {}).get(ITSELF)
+            ino, entry = self.ino(inode), self._shown.get(inode, {}).get(ITSELF)
             with suppress(errors.AccessDenied):
-                if entry is not None and await self.source.entry(self.ino(inode), ITSELF) is None:
+                if entry and not self.source.may_return(ino) and await self.source.entry(ino, ITSELF) is None:
                     self.notices.append(Notice("delete", (inode, ITSELF), entry.mode))
                     self._keep((inode, ITSELF), None)
             if not count % PAGE_NAMES:

@@ -14,7 +14,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS, SNAPSHOTS, TREES, ExportPath
-from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, Notice, Watched
+from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, TREE_SHIFT, Notice, Watched
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.vfs.inotify.source import ITSELF, Change, ChangeSource, Entry, Place
@@ -41,10 +41,12 @@ class RemoteWatches:
         if kind == Notice.WATCHED:
             self._sources[number].receive(fields)
         elif kind == Notice.MOVED and FILES in self._sources:
-            self._sources[FILES].retry_now()
+            self._sources[FILES].path_moved()
+        elif kind in (Notice.TICKET, Notice.INODE) and number >> TREE_SHIFT == KV and KV in self._sources:
+            self._sources[KV].prefix_changed(number, has_moved=kind == Notice.TICKET)
         for source in self._sources.values() if kind is None else ():
             source.has_gap = True
-        if kind in (None, Notice.WATCHED, Notice.MOVED, Notice.INODE):  # the last: a watch may be new
+        if kind in (None, Notice.WATCHED, Notice.MOVED, Notice.TICKET, Notice.INODE):  # a watch may be new
             self.wake()
 
     async def call(self, name: str, *arguments: Any) -> Any:
@@ -84,9 +86,17 @@ class RemoteChanges(ChangeSource):
         self._renewed: set[int] = set()
         self.too_many: set[Place] = set()
         self.has_gap = True  # the member has none of the watches
+        self._moved_s = -math.inf
 
-    def retry_now(self) -> None:
-        self._due_s = dict.fromkeys(self._due_s, 0)
+    def path_moved(self) -> None:
+        """Notes that an exported or mounted path leads to another directory, or to none."""
+        self._due_s, self._moved_s = dict.fromkeys(self._due_s, 0), time.monotonic()
+
+    def prefix_changed(self, number: int, *, has_moved: bool) -> None:
+        """As `path_moved`, if an exported prefix was renamed, or may have got its first key."""
+        inode = self._inodes.by_number.get(number)
+        if inode is not None and inode.is_top and (has_moved or (inode.ino, ITSELF) in self._due_s):
+            self.path_moved()
 
     def receive(self, notice: Sequence[Any]) -> None:
         if len(self._notices) >= _NOTICES_MAX:
@@ -99,7 +109,8 @@ class RemoteChanges(ChangeSource):
     ) -> Sequence[tuple[Sequence[Change], bool]]:
         self._renewed.clear()
         self._take_notices()
-        since_s = 0 if self.has_gap else since_s  # no member can tell what a new watch has missed
+        if self.has_gap or self._moved_s >= since_s:  # no member can tell what a new watch has missed
+            since_s = 0
         wanted = {place: reference for ino in watched for place, reference in self._references(ino)}
         await self._remove([place for place in self._keys if place not in wanted])
         for place, reference in wanted.items():
@@ -221,6 +232,9 @@ class RemoteChanges(ChangeSource):
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         yield [name for name in {**self._inodes.stems.get(ino, {}), **self._shown.get(ino, {})} if name]
+
+    def may_return(self, ino: int) -> bool:
+        return ino in self._inodes.by_ino and self._inodes.by_ino[ino].is_top
 
     def is_directory(self, ino: int) -> bool:
         inode = self._inodes.by_ino.get(ino)

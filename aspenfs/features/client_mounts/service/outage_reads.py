@@ -98,6 +98,8 @@ class ClientOutageReads:
                         await tree.refresh(answer.inode, answer.question)
                 except errors.ClusterError:
                     return None
+                except (errors.NotFound, errors.Stale):
+                    pass  # the question stays, for the inode that a deploy may bring
                 except errors.AspenError:
                     if self._is_due(answer):
                         cache.drop(answer)

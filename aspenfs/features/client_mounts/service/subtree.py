@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.features.client_mounts.core.protocol import Notice
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -26,6 +27,7 @@ async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
                 await remote.filesystem.inodes.walk_to_root(os.fsencode(subtree))
                 remote.filesystem.paths.all_changed()
                 remote.filesystem.coherence.inode_changed(ROOT_INODE, True)
+                remote.noticed(Notice.MOVED, 0)
             remote.missing.discard(subtree)
         except errors.AspenError:
             pause_s = _AGAIN_S

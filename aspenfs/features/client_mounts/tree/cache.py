@@ -246,6 +246,7 @@ class ReadCache:
 
     def keep(self, inode: RemoteInode, question: Question, value: Any, stamp: object) -> None:
         """Keeps a value, as far as the export allows. That of a lookup is an inode, or None."""
+        stamp = stamp if inode.number else None  # a missing directory gets no notices
         if isinstance(value, RemoteInode):
             self._names.keep((inode, question.name), (stamp, value))
         elif question.call == "lookup":

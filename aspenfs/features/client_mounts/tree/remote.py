@@ -212,8 +212,10 @@ class RemoteExport:
     def _path_moved(self, tree: Tree, table: RemoteInodes, path_id: bytes, number: int) -> None:
         names = {str(path) for path in self.export.paths if path.id == path_id}
         self.missing = self.missing - names if number else self.missing | names
-        if (top := table.tops.get(path_id)) is not None and top.number != number:
-            self._bind_top(tree, top, 0)
+        if (top := table.tops.get(path_id)) is not None:
+            top.supersede()  # also what was asked while it was missing
+            if top.number != number:
+                self._bind_top(tree, top, 0)
         self.moved()
 
     def _bind_top(self, tree: Tree, top: RemoteInode, number: int) -> None:

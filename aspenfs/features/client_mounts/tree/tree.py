@@ -710,7 +710,8 @@ class RemoteTree(Tree):
 
 
 def _asked(call: str, name: bytes = b"") -> Question:
-    return Question(call, name, CALLING_USER.get())
+    is_public = name in (acl.ACCESS, acl.DEFAULT)  # one user's call serves all, as in the kernel
+    return Question(call, name) if is_public else Question(call, name, CALLING_USER.get())
 
 
 def _checked(name: bytes) -> bytes:
