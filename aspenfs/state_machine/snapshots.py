@@ -33,10 +33,10 @@ DELETED: Final = b"v/d"
 
 # The rows that snapshots have. Not among them: secrets, topics, hooks, members; sessions, locks, quotas and
 # the trash of files/; and a repository's garbage collection, mirrors, former names, and the uploads and
-# locks of Git LFS.
+# locks of Git LFS. No row g/G exists before level 5, so releases that lack it here keep the same rows.
 _KEYSPACES: Final = frozenset((keys.KEYS, b"d/"))
 _KINDS: Final = frozenset(
-    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTI"]
+    [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTIG"]
 )
 _REFERENCES: Final = b"f/b"
 _DIGEST_BYTES: Final = 32
