@@ -56,13 +56,14 @@ def paused(node: Node) -> Iterator[None]:
 
 
 def wait_calls(client: ClientHost, work: Callable[[], object], count: int) -> None:
-    """Waits until some work takes that many calls. It takes more while a confirmation is late."""
+    """Waits until some work takes that many calls: more while a confirmation is late, but never fewer."""
     counts = []
 
     def is_reached() -> bool:
         before = client.figure("calls_total")
         work()
         counts.append(client.figure("calls_total") - before)
+        assert counts[-1] >= count, "the cache has answered what only the member may"
         return counts[-1] == count
 
     assert wait_for(is_reached, WAIT_S), counts[-20:]
@@ -90,8 +91,9 @@ def test_below_a_writable_path_only_opens_and_absent_names_take_a_call(
     wait_calls(client, path.stat, 0)
     member.sh("cat files/rw/a/f")
     assert wait_for(lambda: path.stat().st_atime_ns > path.stat().st_mtime_ns, WAIT_S)
-    wait_calls(client, path.read_text, 1)
-    wait_calls(client, path.with_name("absent").exists, 1)
+    for _ in range(3):  # the first time takes a call with any cache
+        wait_calls(client, path.read_text, 1)
+        wait_calls(client, path.with_name("absent").exists, 1)
     assert wait_for(lambda: not member.figure("clients_open_files"), WAIT_S)
 
 
