@@ -231,7 +231,7 @@ def mounts(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, objec
 # --- the fleet ---
 
 
-async def session(line: str, rounds: Any, task_status: trio.TaskStatus[None]) -> None:
+async def session(line: str, rounds: Any, begin: trio.Event, task_status: trio.TaskStatus[None]) -> None:
     """Sends the calls of a client whose programs read a key and a secret every second."""
     given = credentials.decode(line.encode())
     authorities = await dial.fetch_authorities(given.addresses[0], given.fingerprints)
@@ -261,6 +261,10 @@ async def session(line: str, rounds: Any, task_status: trio.TaskStatus[None]) ->
         return result[3] if name == "open" else entries and entries[0][:2]
 
     task_status.started()
+    while not begin.is_set():  # members that are busy with reads would admit the other sessions slowly
+        await stream.send([frames.encode(PeerFrameType.PING, (0, []))])
+        with trio.move_on_after(1):
+            await begin.wait()
     await trio.sleep_until(due_s := trio.current_time() + random.random())
     for second in itertools.count(random.randrange(int(SECRET_S))):
         closed = []
@@ -289,9 +293,11 @@ async def session(line: str, rounds: Any, task_status: trio.TaskStatus[None]) ->
 
 
 async def sessions(lines: list[str], rounds: object) -> None:
+    begin = trio.Event()
     async with trio.open_nursery() as nursery:
         for line in lines:
-            await nursery.start(session, line, rounds)
+            await nursery.start(session, line, rounds, begin)
+        begin.set()
 
 
 def put_ms(node: Node, seconds: float) -> list[float]:
@@ -310,7 +316,7 @@ def with_sessions(cluster: Cluster, lines: list[str], seconds: float) -> dict[st
     with ExitStack() as stack:
         generator = in_process(stack, sessions, lines, rounds)
         assert wait_for(lambda: sum(node.figure("clients_connected") for node in cluster) == len(lines), 60)
-        time.sleep(min(3, seconds))  # their caches fill
+        time.sleep(min(2, seconds))  # their caches fill
         begun, before, done = time.monotonic(), cpu_s(*pids), rounds.value
         generated = cpu_s(generator) if lines else 0
         time.sleep(seconds)
@@ -404,7 +410,7 @@ def warm_reads(top: Path, host: ClientHost | None = None) -> dict[str, float]:
 
 def warm_release(source: Path, names: list[str], arguments: argparse.Namespace) -> dict[str, Any]:
     """Returns a column for each name. The second is with `--cached-reads`, and a read-only repository."""
-    columns, seconds = {}, 4 * arguments.seconds
+    columns, seconds = {}, 3 * arguments.seconds
     with ExitStack() as stack:
         cluster = fleet_cluster(stack, source)
         member, lines = cluster[1], fleet_lines(cluster, arguments.sessions)
