@@ -108,7 +108,7 @@ class ProcessStore(ProcessTasks):
     async def committed(self, revision: int | None = None) -> int:
         return await self.process.engine.committed(revision)
 
-    async def barrier(self) -> None:
+    async def barrier(self, inodes: object = None) -> None:
         def read(done: Done) -> None:
             client_requests.read(
                 self.process, lambda _: None, lambda *_: done(None), lambda: done(errors.NoQuorum())
