@@ -59,6 +59,8 @@ class Inotify:
         self._rested_s = 0.0  # when the searches so far have had their rest
         self._changed, self._failure = trio.Event(), ""
         self._searched_s = time.monotonic()
+        # A client does not hear of all changes, so it searches as if there were some.
+        self._rest_idle = _REST_UNWATCHED if store is None else _REST_IDLE
         if store is not None:
             store.observe(self._observe, {keyspace for tree, _ in trees for keyspace in tree.keyspaces})
         fs.fronts.observers.append(self._changed_by_front)
@@ -162,7 +164,9 @@ class Inotify:
             last_s = max((at_s for one in self._trees for at_s in one.unclosed.values()), default=0)
             with trio.move_on_after(min(_IDLE_S, _WRITERS_S + (time.monotonic() - last_s) / 10)):
                 await self._changed.wait()
-            if self._changed.is_set() or trio.current_time() > began_s + max(_IDLE_S, cost_s * _REST_IDLE):
+            if self._changed.is_set() or trio.current_time() > began_s + max(
+                _IDLE_S, cost_s * self._rest_idle
+            ):
                 break
         rest_s = cost_s * (_REST_WATCHED if self._is_watched else _REST_UNWATCHED)
         self._rested_s = max(self._rested_s, began_s - _REST_SAVED_S) + rest_s
