@@ -261,7 +261,7 @@ def test_nothing_is_kept_below_the_level_of_snapshots():
 
 
 def test_only_the_rows_of_files_keys_and_repositories_are_kept():
-    subject, letters = Subject(), b"abcdefghijklmnopqrstuvwxyzCIKLMQRTU"
+    subject, letters = Subject(), b"abcdefghijklmnopqrstuvwxyzCGIKLMQRTU"
     keys = [b"%c/%c" % (space, kind) for space in letters if space not in b"v" for kind in letters]
     keys.remove(journal.HEAD)
     subject.do(*(put(key, b"") for key in keys), put(b"v/c", b""))
