@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.ssh.keys import public_text as public_text
 from aspenfs.features.secrets.tree.pki import PUBLIC
 from aspenfs.features.secrets.tree.scope import SecretsScope as SecretsScope
 from aspenfs.features.secrets.tree.tree import SecretsTree as SecretsTree
+from aspenfs.features.secrets.tree.writers import DraftCopy as DraftCopy
 from aspenfs.features.secrets.tree.writers import SecretWriter as SecretWriter
 
 PUBLIC_PKI_FILES: Final = tuple(PUBLIC)

@@ -206,10 +206,10 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
 
     for tree, caller in callers.items():
         check_files(scene, caller, tree, column)
-    kept = {OWN_RESTART: "old 00000000 1 ok", OWN_CRASH: "old 00000000 EIO EIO"}
+    has_draft = column not in (OWN_CRASH, DISMISSAL)  # the latter has cost locks, which may guard it
     found = reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)")
-    assert found == kept.get(column, "old 00000000 EIO EIO")
-    assert host.sh(f"cat {secrets}/draft") == ("new" if column == OWN_RESTART else "old")
+    assert found == "old 00000000 " + ("1 ok" if has_draft else "EIO EIO")
+    assert host.sh(f"cat {secrets}/draft") == ("new" if has_draft else "old")
     assert interrupted.interrupt() == "EINTR"
     assert not patient.has_result()
     holder.prepare("flock(f, LOCK_UN)")
@@ -217,11 +217,14 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     assert patient("flock(f, LOCK_UN)") == "ok"
     assert wait_for(lambda: not scene.is_locked("files/wanted"), WAIT_S)
     assert host.figure("lost_locks_total") == (4 if column == DISMISSAL else 0)
-    if column != OWN_RESTART:  # the draft, at least
+    if not has_draft:
         with pytest.raises(errors.Lost):
             host.call("sync")
+    elif column in ENDS_SESSION:  # it may report the write to the unlinked file
+        with contextlib.suppress(errors.Lost):
+            host.call("sync")
     host.call("sync")
-    if column in ENDS_SESSION:
+    if column == DISMISSAL:
         assert "lost with a member" in host.aspen("status", check=False).decode()
 
 

@@ -175,6 +175,9 @@ def client(world: World) -> BareClient:
     return world.connect()
 
 
+DRAFT = b"draft", True, None, None, False
+
+
 def change(**fields: int) -> tuple[int | None, ...]:
     return tuple(map(fields.get, ("mode", "uid", "gid", "size", "atime", "mtime", "ctime")))
 
@@ -227,6 +230,7 @@ def all_calls(inode: Reference, directory: Reference) -> list[tuple[Any, ...]]:
         ("getxattr", inode, b"user.a"),
         ("open", inode, 900, os.O_RDONLY, True),
         ("reopen", inode, 901, os.O_RDONLY),
+        ("restore_draft", inode, 901, os.O_WRONLY, DRAFT),
         ("link", inode, directory, b"new"),
         ("link", directory, inode, b"new"),
         ("rename", inode, b"f", directory, b"new", 0),
@@ -257,7 +261,7 @@ def is_locked(path: Path) -> bool:
 def test_forged_and_foreign_tickets_and_guessed_numbers_reach_nothing(
     world: World, client: BareClient
 ) -> None:
-    assert {call[0] for call in all_calls((0, b""), (0, b""))} == set(list(protocol._CALLS)[:21])
+    assert {call[0] for call in all_calls((0, b""), (0, b""))} == set(list(protocol._CALLS)[:22])
     other = world.connect(
         world.export("other", *(world.path(tree) for tree in TREES), world.path("files", "out"))
     )
@@ -636,6 +640,14 @@ def test_the_fields_of_an_exported_secret_lead_to_no_other_secret(world: World) 
     assert client.call("lookup_all", fields, [b"%value"]).result == (False,)
     world.put_secret("rw.d/value", CANARY)
     assert "ok" not in client.verdicts(all_calls(fields, fields) + all_calls(field, fields))
+
+
+def test_a_draft_is_restored_only_for_a_writable_secret(world: World, client: BareClient) -> None:
+    rw, ro = world.path(TREES[2]), world.path(TREES[2], "ro")
+    places = (rw, "f"), (ro, "f"), (rw, "f.d/value"), (world.path("files"), "f")
+    found = [client.verdict("restore_draft", client.find(*at), 901, os.O_WRONLY, DRAFT) for at in places]
+    assert found == ["ok", "ReadOnly", "AccessDenied", "Stale"]
+    assert client.content(client.find(rw, "f")) != DRAFT[0]
 
 
 def test_each_read_of_a_secret_is_audited_under_the_name_of_its_client(

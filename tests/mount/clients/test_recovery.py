@@ -11,7 +11,7 @@ import trio
 
 from tests.support.faults.faultproxy import Way, running_proxy
 from tests.support.mount import losses
-from tests.support.mount.clients import ClientHost, make_export, open_secrets
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.networks import ProxyNetwork
@@ -37,7 +37,7 @@ class Answers(Way):
 class World:
     """A client that reaches each member through a proxy."""
 
-    def __init__(self, stack: contextlib.ExitStack, members: int) -> None:
+    def __init__(self, stack: contextlib.ExitStack, members: int, *more_paths: str) -> None:
         self._stack = stack
         self.cluster = cluster = stack.enter_context(Cluster(members, network=ProxyNetwork(members + 1)))
         open_secrets(cluster.start())
@@ -48,7 +48,7 @@ class World:
             proxy.back = Answers()
             pinned += ["--address", proxy.address]
         self.host = stack.enter_context(contextlib.closing(ClientHost(members + 1, cluster.network)))
-        self.host.attach(make_export(cluster[1], "all", "files", "kv", *pinned))
+        self.host.attach(make_export(cluster[1], "all", "files", "kv", *more_paths, *pinned))
 
     def directory(self, tree: str = "files") -> str:
         self.cluster.extend()
@@ -71,6 +71,22 @@ class World:
                 one.refusing = (one is proxy) == moves
             proxy.back.condition = lambda: has_run(seen)
             yield
+        for one in self.proxies.values():
+            one.refusing = False
+
+    @contextlib.contextmanager
+    def away_after(self, start: Callable[[], object], has_run: Callable[[], bool]) -> Iterator[None]:
+        """Loses an answer, and lets the client return to the same member after the body."""
+        proxy = self.proxies[self.host.wait_connected()]
+        with losses.reconnecting(self.host):
+            for one in self.proxies.values():
+                one.refusing = True
+            proxy.back.condition = has_run
+            start()
+            assert wait_for(lambda: self.host.member() is None, WAIT_S)
+            yield
+            open_secrets(self.cluster)  # a crash seals
+            proxy.refusing = False
         for one in self.proxies.values():
             one.refusing = False
 
@@ -110,6 +126,91 @@ def test_an_unlock_whose_answer_is_lost_costs_no_other_range(world) -> None:
     with world.losing_answer(lambda top: "5-776" in (top / "cluster/locks").read_text(), "", moves=True):
         assert caller("lockf(f, LOCK_UN, 5)") == "ok"
     assert caller("put(f)", "close(f)") == "ok ok"
+
+
+@long_only
+def test_a_lock_whose_grant_is_lost_and_whose_wait_is_interrupted_is_free_again(world) -> None:
+    directory, member = world.directory(), world.cluster[world.host.wait_connected()]
+    caller = world.caller(directory).prepare("f = new('a')", "lockf(f, LOCK_EX, 444)")
+    rival = world.caller(directory).prepare("f = open('a', O_RDWR)")
+    locks = member.mountpoint / "cluster/locks"
+    with world.away_after(
+        lambda: caller.begin("lockf(f, LOCK_EX, 888)"), lambda: "0-887" in locks.read_text()
+    ):
+        assert caller.interrupt() == "EINTR"
+    assert rival("lockf(f, LOCK_EX | LOCK_NB, 1, 500)", "lockf(f, LOCK_EX | LOCK_NB, 1)") == "ok EAGAIN"
+    assert (caller("put(f)", "close(f)"), rival("close(f)")) == ("ok ok", "ok")
+
+
+@long_only
+@pytest.mark.parametrize(
+    ("line", "between", "expected"),
+    [
+        ("truncate('a', 0)", "two", "EIO"),
+        ("close(open('a', O_WRONLY | O_TRUNC))", "two", "EIO"),
+        ("close(open('a', O_WRONLY | O_TRUNC))", "", "ok"),
+    ],
+)
+def test_a_truncation_without_a_receipt_is_not_repeated_over_a_write(world, line, between, expected) -> None:
+    directory, member = world.directory(), world.cluster[world.host.wait_connected()]
+    other = next(node for node in world.cluster if node is not member)
+    # A session without open files would end at once, and store its receipt.
+    caller = world.caller(directory).prepare("close(new('a'))", "f = open('a', O_RDONLY)")
+    path = other.mountpoint / directory / "a"
+    with world.away_after(lambda: caller.begin(line), lambda: not path.read_text()):
+        member.crash()
+        path.write_text(between)
+    assert (caller.result(), path.read_text()) == (expected, between)
+
+
+@long_only
+def test_drafts_of_secrets_outlast_their_member_and_are_stored_whole_and_at_most_once() -> None:
+    with contextlib.ExitStack() as stack:
+        world = World(stack, 1, "secrets/secret")
+        member, host, caller = world.cluster[1], world.host, world.caller("secrets/secret")
+
+        def versions(name: str) -> list[str]:
+            return member.sh(f"grep -h '' secrets/.versions/secret/{name}/*").split()
+
+        host.sh("cd secrets/secret; for name in edit late whole; do printf old > $name; done")
+        caller.prepare(
+            *("edit = open('edit', O_WRONLY | O_APPEND)", "late = open('late', O_RDWR)"),
+            *(
+                "whole = open('whole', O_WRONLY | O_TRUNC)",
+                "made = open('made', O_WRONLY | O_CREAT | O_EXCL)",
+            ),
+            *("synced = new('synced', flags=O_EXCL)", "clean = new('clean')"),
+            *("put(whole, b'too long')", "ftruncate(whole, 1)"),
+            *("all = edit, late, whole, made, synced", "[write(f, b'1') for f in all]"),
+        )
+        host.restart()
+        member.sh("printf two | tee secrets/secret/late secrets/secret/whole")
+        host.wait_connected()
+        with losses.reconnecting(host):
+            member.restart()
+        caller.prepare("[write(f, b'2') for f in all]")
+        expected = {"edit": "old old12", "late": "old two", "whole": "old two 12", "made": "12"}
+        expected |= {"synced": "old old12", "clean": "old"}
+        assert caller(*(f"close({name})" for name in expected)) == "ok EAGAIN ok ok ok ok"
+        assert {name: " ".join(versions(name)) for name in expected} == expected
+
+        caller.prepare("f = new('sealed')")
+        member.aspen("secrets", "seal")
+        caller.begin("put(f) or close(f)")
+        assert wait_for(lambda: host.member() is None, WAIT_S)
+        open_secrets(world.cluster)
+        assert (caller.result(), versions("sealed")) == ("ok", ["old", "new"])
+
+        caller.prepare("f = new('once')", "put(f)")
+        with world.away_after(lambda: caller.begin("fsync(f)"), lambda: "new" in versions("once")):
+            member.crash()
+        assert (caller.result(), caller("close(f)"), versions("once")) == ("EIO", "EIO", ["old", "new"])
+
+        caller.prepare("f = new('revoked')", "put(f)")
+        member.aspen("client", "revoke", "all")
+        assert wait_for(lambda: caller("listdir('.')") == "EACCES", WAIT_S)
+        host.attach(add_client(member, "all", "all")).wait_connected()
+        assert (caller("close(f)"), versions("revoked")) == ("EIO", ["old"])
 
 
 def test_a_lock_that_is_lost_still_excludes_the_other_processes_of_its_client(world) -> None:

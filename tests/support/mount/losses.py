@@ -61,13 +61,14 @@ def excuse(failure: Failure, events: Iterable[Event]) -> str:
     if failure.kind in (NAME, APPEND) and during & {DEATH, OWN_CRASH}:
         return "an append or a change of a name under way"
     if failure.kind in (WRITE, APPEND, LOCKED) and DEATH in recent:
-        return "unsynced writes, or a lost lock"
+        return "unsynced writes, a truncation under way, or a lost lock"
     if failure.kind in (WRITE, APPEND, LOCKED) and OWN_CRASH in recent:
         is_behind = "in kv" not in failure.program
         return "unsynced writes at a crash of the client" if is_behind else ""
     if failure.kind == LOCKED and DISMISSAL in recent:
         return "a lost lock"
-    return "a secret that is open for writing" if failure.kind == MEMORY and recent - {OWN_RESTART} else ""
+    is_draft_lost = failure.kind == MEMORY and recent & {DEATH, DISMISSAL, OWN_CRASH}
+    return "a secret that is being stored, or whose copy or lock is lost" if is_draft_lost else ""
 
 
 def judged(told: Iterable[Any], events: list[Event]) -> Iterator[tuple[str, str]]:

@@ -53,6 +53,7 @@ ABILITIES: Final = (
     "values",  # O_DRAFT and the calls for whole values
     "recovery",  # the calls recover, settle, reclaim, reclaimed and commit
     "inotify",  # the calls watch, unwatch and writers
+    "drafts",  # the results of open, create and fsync have a secret's draft; the call restore_draft
 )
 
 Reference = tuple[int, bytes]  # to an inode: its number in this connection or 0, and its ticket
@@ -237,6 +238,7 @@ _INODE: Final = _fields(_U63, _bytes(TICKET_BYTES_MAX))
 _LOCK: Final = _fields(_U64, _is_flag, _is_flag, _U63, _U63, _U32)  # owner, flock, exclusive, start, end, pid
 _SETATTR: Final = _fields(*map(_optional, (_MODE, _ID, _ID, _U63, _I64, _I64, _I64)))
 _PATH: Final = _array(_fields(_I64, _is_name, _U63), ITEMS_MAX)
+_DRAFT: Final = _fields(_bytes(DATA_BYTES_MAX), _is_flag, _optional(_U63), _optional(_U63), _is_flag)
 _HANDLE: Final = _U63
 _USER: Final = _optional(_fields(_ID, _ID, _array(_ID, ITEMS_MAX)))
 _PING: Final = _fields(_U63, _array(_HANDLE, CLOSED_MAX))
@@ -265,6 +267,7 @@ _CALLS: Final[Mapping[str, _Check]] = {
     "open": _fields(_INODE, _HANDLE, _U32, _is_flag),
     "reopen": _fields(_INODE, _HANDLE, _U32),
     "create": _fields(_INODE, _optional(_is_name), _HANDLE, _MODE, _U32),
+    "restore_draft": _fields(_INODE, _HANDLE, _U32, _DRAFT),
     "read": _fields(_HANDLE, _U63, _integer(0, DATA_BYTES_MAX + 1)),
     "write": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
     "write_behind": _fields(_HANDLE, _U63, _bytes(DATA_BYTES_MAX), _is_flag),
@@ -342,7 +345,7 @@ def weight(name: str, arguments: Any, frame_bytes: int) -> int:
     """Returns what a call counts against CALL_BYTES_MAX."""
     if name == "copy":  # it takes a step in each turn of the loop
         return CALL_BYTES_MAX // COPIES_MAX
-    if name in ("write", "write_behind", "replace"):
+    if name in ("write", "write_behind", "replace", "restore_draft"):
         return frame_bytes
     if name == "load":
         return DATA_BYTES_MAX

@@ -31,6 +31,7 @@ from aspenfs.features.client_mounts.service.permissions import (
 from aspenfs.features.client_mounts.service.session import Opened, Session
 from aspenfs.features.client_mounts.service.watched import WatchedInodes
 from aspenfs.features.files.api import has_lost_change, settle_file
+from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretWriter
 from aspenfs.file_locks.parking import with_tag
 from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs import acl
@@ -54,7 +55,8 @@ from aspenfs.vfs.values.files import O_DRAFT, DraftFile, KeyFile, Value
 
 T = TypeVar("T")
 WireLock = tuple[int, bool, bool, int, int, int]
-OpenResult = tuple[bool, bool, bool, bytes | None]  # direct I/O, keeps pages, needs FLUSH, the whole content
+# Direct I/O, keeps pages, needs FLUSH, and the whole content or a draft.
+OpenResult = tuple[bool, bool, bool, bytes | DraftCopy | None]
 
 _OPEN_FLAGS: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_SYNC | O_DRAFT
 _ALLOCATE_MODES: Final = frozenset(
@@ -573,7 +575,12 @@ class ClientCall:
                 content = await target.read(0, protocol.CONTENT_BYTES_MAX + 1)
                 content = content if len(content) <= protocol.CONTENT_BYTES_MAX else None
             self.entries.append((known, changes, attr))
-        return target.direct_io, target.keep_cache, target.needs_flush, content
+        return target.direct_io, target.keep_cache, target.needs_flush, self._draft(target) or content
+
+    def _draft(self, target: OpenFile) -> DraftCopy | None:
+        if self._session.keeps_drafts and isinstance(target, SecretWriter):
+            return target.for_client()
+        return None
 
     async def _check_store(self, tree: int, flags: int = os.O_TRUNC) -> None:
         """Raises NoQuorum or NoSpace before a draft is begun or written, since shells ignore close(2)."""
@@ -632,6 +639,15 @@ class ClientCall:
         await self._open(known, handle, flags, is_again=True)
         return None
 
+    async def restore_draft(self, reference: Reference, handle: int, flags: int, copy: Any) -> None:
+        """Takes the place of `reopen` for a secret that is open for writing. It stores nothing."""
+        known = await self._find(reference, changes=True)
+        if not (isinstance(known.scope, SecretsScope) and known.is_inside()):
+            raise errors.Stale("not a secret of this export")
+        with self._session.opening():
+            target = await known.scope.tree.restore_draft(known.ino, DraftCopy(*copy))
+        await self._add(known, handle, flags & _OPEN_FLAGS, target, is_changed=False)
+
     async def create(
         self, reference: Reference, name: bytes | None, handle: int, mode: int, flags: int
     ) -> OpenResult:
@@ -659,7 +675,7 @@ class ClientCall:
         if flags & os.O_EXCL:
             await self._commit()
         await self._give_again(parent)
-        return target.direct_io, target.keep_cache, target.needs_flush, None
+        return target.direct_io, target.keep_cache, target.needs_flush, self._draft(target)
 
     # --- open files ---
 
@@ -768,7 +784,7 @@ class ClientCall:
         if opened.fh and (known := self._cache.known.get(opened.number)) is not None:
             await self._give_again(known)
 
-    async def fsync(self, handle: int, data_only: bool) -> None:
+    async def fsync(self, handle: int, data_only: bool) -> DraftCopy | None:
         opened = self._file(handle)
         failure = opened.sync_failure if opened.is_resumed else None
         try:
@@ -781,6 +797,7 @@ class ClientCall:
             raise failure
         if self._session.tag and opened.fh and (known := self._cache.known.get(opened.number)) is not None:
             await self._give_again(known)  # the state onto which the client may replay its next write
+        return self._draft(opened.target)
 
     async def release(self, handle: int) -> None:
         await self._session.release(handle, stores=True)

@@ -199,6 +199,11 @@ class ClientChannel(PeerChannel):
                 with trio.move_on_after(rest_s):
                     await self.over.wait()
                 continue
+            if self.session.has_sealed_draft:  # a call would fail here, and end that draft
+                self.notify((Notice.SEALED,))
+                self.has_detached = True
+                await self.leave("the member is sealed", returns=False, syncs=True)
+                continue
             call = self._queue.popleft()
             scope = self._running.setdefault(call.number, trio.CancelScope())
             written = self._marks.begin(self.session, self.notify, call)

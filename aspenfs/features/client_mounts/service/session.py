@@ -91,7 +91,7 @@ class Session:
 
     grant: Grant
     user: ExportUser
-    names_users = False  # whether its client has that ability
+    names_users = keeps_drafts = False  # whether its client has these abilities
     scopes: tuple[Scope, ...]
     paths: dict[bytes, tuple[ExportPath, ExportPath]]  # by id: that of a ticket, and the one that has it now
     _secrets: SecretsScope
@@ -177,6 +177,13 @@ class Session:
             del self._locks[opened.number]
 
     # --- open files ---
+
+    @property
+    def has_sealed_draft(self) -> bool:
+        """Whether this member is sealed, and the client could go on with a draft at another one."""
+        if self.member.secrets.core.seal.is_open or not self.keeps_drafts:
+            return False
+        return any(isinstance(opened.target, SecretWriter) for opened in self.handles.values())
 
     def file(self, handle: int) -> Opened:
         if handle not in self.handles:

@@ -24,6 +24,7 @@ from aspenfs.features.client_mounts.core.protocol import (
 )
 from aspenfs.features.client_mounts.tree.changes import WRITES
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
+from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.kept_writes import KeptWrites
 from aspenfs.features.client_mounts.tree.link import Link, RemoteCall
 from aspenfs.features.client_mounts.tree.uploads import UploadWindow
@@ -68,6 +69,8 @@ class RemoteFiles:
         self._sync_errors: dict[int, errors.AspenError] = dict.fromkeys(numbers, errors.Lost(_CHANGES_LOST))
         self._is_record_old = False
         self.moved: dict[int, None] = table("client.moved")  # the handles that a recovery has yet to restore
+        self.reopens: list[RemoteCall] = []  # of this connection, until its recovery has checked them
+        self.lock_waits: set[RemoteCall] = set()  # without an answer, even if they were interrupted
         self.is_clustered = False  # then the member has committed a creation or truncation by its answer
         self.kept: dict[RemoteInode, KeptWrites] = {}
         self.kept_bytes, self.uploads = 0, UploadWindow(link.now_s)
@@ -253,6 +256,9 @@ class RemoteFiles:
         """
         recovers, self.is_clustered = self.link.knows("recovery"), False
         self.closed.clear()
+        self.reopens.clear()
+        if not (may_reclaim and self.link.knows("drafts")):
+            self.drop_drafts()
         for file in self.by_number.values():
             file.has_handle, file.is_plain = True, False
             if file.number not in kept or file.number in self.moved:
@@ -264,13 +270,18 @@ class RemoteFiles:
                     self.moved.pop(file.number, None)
                     if file.is_unsynced:
                         file.lose_changes()
-            if file.end is None:
-                arguments = file.inode, file.number, file.flags
-                self.link.start(RemoteCall("reopen", arguments, done=file.reopened), is_first=True)
+            if file.end is None and not (file.draft and file.number in self.moved):
+                call = RemoteCall("reopen", (file.inode, file.number, file.flags), done=file.reopened)
+                self.reopens.append(call)
+                self.link.start(call, is_first=True)
         for number in kept:
             is_open = number in self.by_number and self.by_number[number].end is None
             if not (is_open or number in queued):
                 self.link.start(RemoteCall("discard", (number,)), is_first=True)
+
+    def drop_drafts(self) -> None:
+        for file in self.by_number.values():
+            file.draft = None
 
     def lose_locks(self, file: "RemoteFile") -> None:
         key = file.key
@@ -305,6 +316,8 @@ class RemoteFiles:
         file.is_plain = False
 
         def done(call: RemoteCall) -> None:
+            if not call.is_in_doubt:
+                self.lock_waits.discard(call)
             if call.error is None:
                 _change(self.held, file.key, partial(with_lock, wanted=wanted._replace(handle=file.number)))
                 _change(self.forfeited, file.key, replaced)
@@ -423,6 +436,7 @@ class RemoteFile(OpenFile):
     """
 
     has_handle = True  # one that was opened from the cache gets it when it first needs it
+    draft: KeptDraft | None = None  # of a secret, as long as it is known to equal the member's
     is_plain = False  # nobody notices a late release: it only reads, is small, and has never locked
 
     def __init__(
@@ -435,6 +449,7 @@ class RemoteFile(OpenFile):
         self.content: bytes | None = None  # all of it
         self.changed_by = self.accepted_by = self.synced_by = self.unkept_by = 0
         self.unanswered: dict[int, str] = {}  # the names of its changes that are on their way, by order
+        self.syncing = 0  # its flushes and syncs that are on their way
         self.late_error: errors.AspenError | None = None
         self.end: errors.AspenError | None = None
         self._has_lost_lock = self._is_recorded_changed = self._has_failed_write = False
@@ -601,6 +616,8 @@ class RemoteFile(OpenFile):
         return await self._run(RemoteCall(name, (self.number, *arguments), **settings))
 
     async def _run(self, call: RemoteCall) -> RemoteCall:
+        if call.name == LOCK_WAIT and self._link.knows("recovery"):
+            self._files.lock_waits.add(call)
         try:
             return await self._link.run_call(call)
         except errors.BadHandle as error:
@@ -752,7 +769,10 @@ class RemoteFile(OpenFile):
                 self._files.keep_error(self, self._reported(call.error))
             if call.error is None or (name == "fsync" and not isinstance(call.error, errors.ClusterError)):
                 self.note_synced(min(last, call.order))
+            self.draft = KeptDraft(*call.result) if call.result and self.flags & os.O_ACCMODE else None
+            self.syncing -= 1
 
+        self.syncing += 1
         await self.call(name, *arguments, done=done)
 
     async def flush(self, thread: int = 0) -> None:

@@ -38,6 +38,7 @@ class RemoteCall:
     error: errors.AspenError | None = None
     changed_steps: Sequence[int] = ()  # of `path`, if that is why it has failed
     is_in_doubt: bool = False
+    truncates_at: int | None = None  # of a truncation: a ctime that its file had before, or 0 if unknown
     user: WireUser | None = field(default_factory=CALLING_USER.get)
 
 

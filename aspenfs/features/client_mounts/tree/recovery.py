@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.export import FILES, KV
+from aspenfs.features.client_mounts.core.export import FILES, KV, SECRETS
 from aspenfs.features.client_mounts.core.protocol import LOCK_WAIT, Receipt, Recovered
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE, WRITES, changed_handle, is_change
-from aspenfs.features.client_mounts.tree.files import RemoteFiles, lock_fields
+from aspenfs.features.client_mounts.tree.files import RemoteFile, RemoteFiles, lock_fields
 from aspenfs.features.client_mounts.tree.inodes import RemoteInode
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.vfs.lock_table import END_MAX, Lock, Table, with_lock, with_request_undone, without_range
@@ -37,6 +37,9 @@ class Recovery:
         await self._ask({0: first})
         if first.error is not None:
             raise first.error
+        while files.reopens:  # their answers have come first
+            if isinstance(error := files.reopens.pop().error, errors.NoQuorum):
+                raise error
         found = Recovered(*first.result[: len(Recovered._fields)])
         files.uploads.connected(link.now_s() - began_s)
         files.is_clustered = found.is_clustered
@@ -46,7 +49,10 @@ class Recovery:
         has_all_locks = await self._reclaim(missing, are_untagged=not former[1])
         if former[1] not in (b"", found.name):
             await self._ask({0: RemoteCall("reclaimed", ())})
+        await self._decide_truncations()
+        await self._restore_drafts(has_all_locks=has_all_locks)
         self._replay(missing, has_all_locks=has_all_locks)
+        files.lock_waits.intersection_update(link.waiting())
         files.moved.clear()
         return found.member, found.name
 
@@ -79,7 +85,64 @@ class Recovery:
                 self._link.conclude(call, None)
             elif value:
                 _fetch_result(call, value)
+            elif call.name == "setattr" and call.truncates_at is not None:  # no receipt has a secret's ticket
+                _fetch_result(call, call.arguments[0].ticket)
         self._files.committed(set(receipt.synced))
+
+    async def _decide_truncations(self) -> None:
+        """Lets a truncation without a receipt run again only if its file is unchanged or absent."""
+        looks = {
+            call: RemoteCall("lookup", call.arguments[:2])
+            if call.name == "create"
+            else RemoteCall("getattr", call.arguments[:1])
+            for call in self._in_doubt()
+            if call.truncates_at is not None
+        }
+        for call, look in (await self._ask(looks)).items():
+            inode, attr = look.entries[0] if look.entries else (None, None)
+            if isinstance(look.error, errors.NotFound) or (attr and attr.ctime_ns == call.truncates_at):
+                continue
+            if call.name == "setattr":
+                call.is_repeatable = False
+            elif inode and attr and not attr.size:
+                _fetch_result(call, inode.ticket)
+            else:
+                call.is_repeatable = False
+                self._discard(call.arguments[1 if call.name == "open" else 2])
+
+    def _discard(self, handle: int) -> None:
+        self._link.start(RemoteCall("discard", (handle,)), is_first=True)
+
+    # --- secrets ---
+
+    async def _restore_drafts(self, *, has_all_locks: bool) -> None:
+        """Gives the member the drafts that it lacks, except those that may be stored already."""
+        files, calls = self._files, dict[RemoteFile, RemoteCall]()
+        storing = {
+            one.arguments[0] for one in self._link.waiting() if one.is_in_doubt and one.name == "fsync"
+        }
+        writers = [
+            one for one in files.by_number.values() if one.key[0] == SECRETS and one.flags & os.O_ACCMODE
+        ]
+        for file in writers:
+            if file.draft and file.number in storing and (file.draft.is_changed or file.unanswered):
+                file.draft = None
+            if file.draft and file.number in files.moved and has_all_locks and file.end is None:
+                calls[file] = RemoteCall(
+                    "restore_draft", (file.inode, file.number, file.flags, file.draft.fields())
+                )
+        for call in (await self._ask(calls)).values():
+            if isinstance(call.error, errors.Sealed):
+                raise call.error
+        for file in writers:
+            if file in calls and calls[file].error is None:
+                for call in self._in_doubt():  # the copy has none of the unanswered changes
+                    call.is_in_doubt = call.order not in file.unanswered
+            elif file.number in files.moved and file.number in files.by_number:
+                file.draft, file.end = None, file.end or errors.Lost("this draft was lost with a member")
+                self._discard(file.number)  # an earlier attempt may have restored it
+                if file.is_unsynced:
+                    file.lose_changes()
 
     # --- writes ---
 
@@ -97,7 +160,7 @@ class Recovery:
                     unsure.add(file.inode)
                 elif file.key[0] == KV and files.is_clustered:  # its answers have waited for the commit
                     file.note_synced(file.accepted_by)
-                else:
+                elif file.key[0] != SECRETS:
                     file.lose_changes()
         calls = {
             inode: RemoteCall("settle", (file.number,))
@@ -141,14 +204,18 @@ class Recovery:
     async def _reclaim(
         self, missing: Mapping[RemoteInode, list[RemoteCall] | None], *, are_untagged: bool
     ) -> bool:
-        """Returns False if a lock is lost. Those that were taken with release 0.3.0 get their tag here."""
+        """Returns False if a lock is lost. Those that were taken with release 0.3.0 get their tag here.
+        It also undoes the grants whose answer was lost, since their waits may be interrupted.
+        """
         files, calls, releases = self._files, dict[RemoteInode, RemoteCall](), self._releases(missing)
-        for inode, (file, *_) in files.by_inode.items():
-            held = files.held.get(file.key, ())
-            if any(are_untagged or lock.handle in files.moved for lock in held):
+        unheard = {call.arguments[0] for call in files.lock_waits if call.is_in_doubt} - files.moved.keys()
+        for inode, sharers in files.by_inode.items():
+            held = files.held.get(sharers[0].key, ())
+            waited = [file.number for file in sharers if file.number in unheard]
+            if waited or any(are_untagged or lock.handle in files.moved for lock in held):
                 choices = held, _after(releases.get(inode, ()), held)
                 wire = [[(lock.handle, lock_fields(lock)) for lock in table] for table in choices]
-                calls[inode] = RemoteCall("reclaim", (held[0].handle, wire))
+                calls[inode] = RemoteCall("reclaim", (held[0].handle if held else waited[0], wire))
         for inode, call in (await self._ask(calls)).items():
             for file in files.by_inode.get(inode, ()):
                 if call.result is None:
@@ -163,7 +230,7 @@ class Recovery:
         """Returns what the unanswered calls may have released. None has that follows a missing write."""
         found, written = dict[RemoteInode, list[Release]](), set[RemoteInode | None]()
         calls = {*self._link.waiting(), *(call for some in missing.values() for call in some or ())}
-        for call in sorted(calls, key=lambda call: call.order):
+        for call in sorted(calls | self._files.lock_waits, key=lambda call: call.order):
             written.add(self._inode_of(call))
             if call.is_in_doubt and call.name in ("lock", LOCK_WAIT, "unlock", "close_locks"):
                 file = self._files.by_number.get(call.arguments[0])
@@ -198,3 +265,4 @@ def _fetch_result(call: RemoteCall, ticket: bytes) -> None:
         arguments = handle, flags if flags & O_DRAFT else flags & ~os.O_TRUNC, False
     call.name, call.arguments = "open" if arguments else "getattr", ((0, ticket), *arguments)
     call.path, call.check, call.is_in_doubt, call.is_repeatable = (), None, False, True
+    call.truncates_at = None

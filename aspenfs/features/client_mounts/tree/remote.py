@@ -266,6 +266,7 @@ class RemoteExport:
     def drop_caches(self) -> None:
         if self.link.is_refused:
             self.cache.withdraw()
+            self.files.drop_drafts()
         for _, table in self.tables.values():
             for inode in table.by_ino.values():
                 inode.supersede()

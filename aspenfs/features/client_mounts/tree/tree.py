@@ -25,6 +25,7 @@ from aspenfs.features.client_mounts.core.protocol import (
 from aspenfs.features.client_mounts.tree.cache import GETATTR, SECRET_S, Content, Question
 from aspenfs.features.client_mounts.tree.files import RemoteDirectory, RemoteFile
 from aspenfs.features.client_mounts.tree.inodes import ROOT, Listing, RemoteInode, RemoteInodes
+from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.link import CALLING_USER, RemoteCall
 from aspenfs.features.client_mounts.tree.remote import LISTED_NAMES_MAX, RemoteExport
 from aspenfs.features.client_mounts.tree.values import RemoteKey, RemoteSecret
@@ -415,9 +416,14 @@ class RemoteTree(Tree):
             self._remote.changing(call, inode)
             if wanted.size is not None:
                 self._files.data_changed(inode)
+                for file in self._files.by_inode.get(inode, ()):
+                    file.draft = None  # the member may have resized its own
 
         fields = wanted.mode, *owners, wanted.size, *times
-        call = await self._remote.call_by_path("setattr", inode, fields, check=check, done=done)
+        before = None if wanted.size is None else _ctime_of(inode)
+        call = await self._remote.call_by_path(
+            "setattr", inode, fields, check=check, done=done, truncates_at=before
+        )
         return self._entry(call)._replace(ino=ino)
 
     async def _change_name(
@@ -569,15 +575,18 @@ class RemoteTree(Tree):
                 if flags & os.O_TRUNC and flags & os.O_ACCMODE and not flags & O_DRAFT:
                     opened[0].opened_changed(call.order)
 
-        is_given_up = False
+        is_given_up, before = False, _ctime_of(inode) if self._truncates(flags) else None
         try:
-            await self._remote.call_by_path("open", *arguments, check=check, done=done)
+            await self._remote.call_by_path("open", *arguments, check=check, done=done, truncates_at=before)
         except BaseException:  # the start of an outage ends the wait, but not the call
             is_given_up = True
             for file in opened:
                 await file.release()
             raise
         return opened[0]
+
+    def _truncates(self, flags: int) -> bool:
+        return self._inodes.tree != SECRETS and flags & (os.O_TRUNC | O_DRAFT) == os.O_TRUNC
 
     def _opened(self, call: RemoteCall, inode: RemoteInode, number: int, flags: int) -> RemoteFile:
         file = self._file_type(self._files, inode, number, flags)
@@ -588,7 +597,9 @@ class RemoteTree(Tree):
         if isinstance(file, RemoteKey) and call.entries:  # with another origin, no content comes along
             file.origin = call.entries[0][1].mtime_ns
         file.direct_io, file.keep_cache, file.needs_flush, content = call.result
-        if call.order >= inode.changed_by or not self.checks_paths:
+        if isinstance(content, tuple):
+            file.draft = KeptDraft(*content) if flags & os.O_ACCMODE else None
+        elif call.order >= inode.changed_by or not self.checks_paths:
             file.content = content
         if call.name == "open" and call.entries and not flags & (os.O_ACCMODE | os.O_TRUNC):
             small = SMALL_SECRET_BYTES if isinstance(file, RemoteSecret) else CONTENT_BYTES_MAX
@@ -621,7 +632,10 @@ class RemoteTree(Tree):
 
         arguments = directory, name, number, mode & 0o7777, flags
         is_repeatable = name is None or not flags & os.O_EXCL  # it then opens what it has made
-        call = await self._remote.call_by_path("create", *arguments, is_repeatable=is_repeatable, done=done)
+        before = 0 if name and is_repeatable and self._truncates(flags) else None
+        call = await self._remote.call_by_path(
+            "create", *arguments, is_repeatable=is_repeatable, done=done, truncates_at=before
+        )
         return self._entry(call, parent), opened[0]
 
     # --- locks ---
@@ -699,6 +713,7 @@ class RemoteTree(Tree):
         file = self._file_type.reopen(self._files, inode, fields["file"], after_crash=after_crash)
         if isinstance(file, RemoteSecret):
             file.size, file.content = fields["size"], fields.get("content")
+            file.draft = KeptDraft(*fields["draft"]) if fields.get("draft") else None
         return file
 
     async def sync(self) -> None:
@@ -712,6 +727,10 @@ class RemoteTree(Tree):
 def _asked(call: str, name: bytes = b"") -> Question:
     is_public = name in (acl.ACCESS, acl.DEFAULT)  # one user's call serves all, as in the kernel
     return Question(call, name) if is_public else Question(call, name, CALLING_USER.get())
+
+
+def _ctime_of(inode: RemoteInode) -> int:
+    return 0 if inode.attr is None else inode.attr.ctime_ns
 
 
 def _checked(name: bytes) -> bytes:

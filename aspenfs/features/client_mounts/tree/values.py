@@ -1,7 +1,7 @@
 """The open keys and secrets of a client, as whole values (`vfs/values/`).
 
-The draft of a key is on the client, so it outlasts its member. That of a secret is on the member, and the
-client only decides when it is stored.
+The draft of a key is on the client, so it outlasts its member. That of a secret is on the member, which
+checks each write; the client keeps a copy (`kept_draft.py`), and decides when it is stored.
 """
 
 import os
@@ -96,7 +96,20 @@ class RemoteSecret(RemoteValue):
         return self.size if is_changed and not self._is_discarded else None
 
     def describe_privately(self) -> dict[str, Any]:
-        return {"file": self.describe(), "size": self.size, "content": self.content}
+        draft = self.draft.fields() if self.draft and not (self.syncing or self.unanswered) else None
+        return {"file": self.describe(), "size": self.size, "content": self.content, "draft": draft}
+
+    def _accepted(self, call: RemoteCall) -> None:
+        super()._accepted(call)
+        if self.draft is not None and call.error is None and call.name in ("write", "setattr"):
+            self.draft.apply(call)
+        elif not isinstance(call.error, errors.NotSupported):  # as cp(1) gets before it writes
+            self.draft = None
+
+    def _check_repeat(self) -> None:
+        super()._check_repeat()
+        if self.end is not None:  # a truncation names no handle, and would store a version
+            raise self.end.with_traceback(None)
 
     async def load(self) -> Value:
         self.content = await self.read(0, DATA_BYTES_MAX)

@@ -35,7 +35,7 @@ from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.pki import ClientPkiView
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
 from aspenfs.features.secrets.tree.system import SystemView
-from aspenfs.features.secrets.tree.writers import DRAFT, OpenWriters, SecretWriter, WrittenView
+from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
@@ -372,6 +372,17 @@ class SecretsTree(Tree):
         area, who, below = await self._at(place, caller.pid)
         file = self._attached(await area.create(who, below, flags), place)
         return self._attr(place, await area.find(who, below)), file
+
+    async def restore_draft(self, ino: int, copy: DraftCopy) -> OpenFile:
+        """Opens a secret with a client's draft. It needs the rights of `create`, and reads no value."""
+        place = self._inodes.item(ino)
+        area, who, below = await self._at(place)
+        if not isinstance(area, KvSecretsView):
+            raise errors.AccessDenied(place.path)
+        file = await area.create(who, below, 0)
+        assert isinstance(file, SecretWriter)
+        file.restore(copy)
+        return self._attached(file, place)
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         place = self._inodes.item(ino)

@@ -51,6 +51,16 @@ class Writing(NamedTuple):
     is_new: bool = False
 
 
+class DraftCopy(NamedTuple):
+    """What a client keeps of a draft, to go on with it at another member. `Writing` has the last fields."""
+
+    content: bytes
+    is_changed: bool
+    seen: int | None
+    emptied_at: int | None
+    is_new: bool
+
+
 class OpenWriters(list["SecretWriter"]):
     """The open files of one tree, oldest first."""
 
@@ -96,6 +106,19 @@ class SecretWriter(DraftFile):
             await self.commit()
         finally:
             self._writers.remove(self)
+
+    # --- a client's change of members ---
+
+    def for_client(self) -> DraftCopy | None:
+        if not self.buffer.is_whole:
+            return None
+        at = self.writing
+        return DraftCopy(self.buffer.whole(), self._is_changed, at.seen, at.emptied_at, at.is_new)
+
+    def restore(self, copy: DraftCopy) -> None:
+        seen = self.writing.seen if copy.seen is None else copy.seen
+        self.writing = self.writing._replace(seen=seen, emptied_at=copy.emptied_at, is_new=copy.is_new)
+        self.buffer, self._is_changed = Buffer(copy.content, self.writing.bytes_max), copy.is_changed
 
     # --- takeover ---
 

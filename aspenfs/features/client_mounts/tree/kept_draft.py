@@ -1,0 +1,27 @@
+"""A client's copy of a secret's draft, from which another member restores it. It is only ever in memory."""
+
+from typing import Any
+
+from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX
+from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.vfs.buffer import Buffer
+from aspenfs.vfs.tree import SetAttr
+
+
+class KeptDraft:
+    """Its arguments are a member's `DraftCopy`. Only members read `versions`."""
+
+    def __init__(self, content: bytes, is_changed: bool, *versions: Any) -> None:
+        self._buffer, self.is_changed, self._versions = Buffer(content, DATA_BYTES_MAX), is_changed, versions
+
+    def apply(self, call: RemoteCall) -> None:
+        """Repeats a write or truncation that the member has accepted."""
+        self.is_changed = True
+        if call.name == "setattr":
+            self._buffer.resize(SetAttr(*call.arguments[1]).size or 0)
+        else:
+            _, offset, data, appends = call.arguments
+            self._buffer.write(len(self._buffer) if appends else offset, data)
+
+    def fields(self) -> tuple[Any, ...]:
+        return self._buffer.whole(), self.is_changed, *self._versions
