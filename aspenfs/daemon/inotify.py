@@ -187,7 +187,7 @@ class Inotify:
                 await self._wait_invalidated()
             with suppress(errors.Sealed):  # the other trees go on
                 while watches.notices:
-                    await _send(echo, watches.notices[0])
+                    await _send(echo, watches, watches.notices[0])
                     watches.notices.popleft()
                 watches.record()
 
@@ -212,13 +212,13 @@ class Inotify:
                         await self._wait_invalidated()
                         if await source.entry(*some[place]) != entry:
                             continue
-                        await _send(echo, Notice("close_write", place, entry.mode))
+                        await _send(echo, watches, Notice("close_write", place, entry.mode))
                     elif self._changed.is_set():  # the next round may find it renamed
                         continue
                     del unclosed[place]
 
 
-async def _send(echo: Echo, notice: Notice) -> None:
+async def _send(echo: Echo, watches: Watches, notice: Notice) -> None:
     """Sends a notice, or drops one that later changes keep overtaking. Raises OSError if none can be sent."""
     for attempt in range(_ATTEMPTS):
         try:
@@ -228,4 +228,6 @@ async def _send(echo: Echo, notice: Notice) -> None:
                 raise
             log.debug("inotify: kind=%s inode=%d errno=%s", notice.kind, notice.place[0], error.errno)
             await trio.sleep(attempt * _GATHER_S)
+        for inode in {notice.place[0], notice.target[0]} - {0}:
+            await watches.source.refresh(watches.ino(inode))
     return None

@@ -139,3 +139,6 @@ class ChangeSource(ABC):
         The watches of `new` were added after the time `since_s`.
         """
         return ()
+
+    async def refresh(self, ino: int) -> None:  # noqa: B027 – a member's source is always current
+        """Brings the entries and the path of a watched inode up to date."""

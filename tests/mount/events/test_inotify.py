@@ -110,6 +110,13 @@ def test_a_file_and_a_directory_report_their_own_changes_and_their_end(folder):
         folder.change("mv other d/moved", "DELETE_SELF [other]", "CREATE d/moved/")
 
 
+def test_the_removal_of_a_directory_does_not_overtake_that_of_its_files(folder):
+    names = [f"d/sub/{number}" for number in range(30)]
+    folder.watcher.add("d/sub")
+    folder.change(f"touch {' '.join(names)}", *(f"CLOSE_WRITE {name}" for name in names))
+    folder.change("rm -r d/sub", "DELETE_SELF [d/sub]", *(f"DELETE {name}" for name in names))
+
+
 def test_close_write_waits_for_the_writer(folder):
     with open(folder.there.mountpoint / folder.path / "d/a", "wb", buffering=0) as file:
         file.write(b"one half")

@@ -83,7 +83,8 @@ class RemoteChanges(ChangeSource):
         self._hidden: set[Place] = set()
         self._notices: list[Sequence[Any]] = []
         self._changes: list[tuple[Sequence[Change], bool]] = []
-        self._renewed: set[int] = set()
+        self._renewed: set[int] = set()  # since the last fetch
+        self._to_compare: set[int] = set()
         self.too_many: set[Place] = set()
         self.has_gap = True  # the member has none of the watches
         self._moved_s = -math.inf
@@ -107,7 +108,6 @@ class RemoteChanges(ChangeSource):
     async def fetch(
         self, watched: Set[int], new: Set[int], since_s: float
     ) -> Sequence[tuple[Sequence[Change], bool]]:
-        self._renewed.clear()
         self._take_notices()
         if self.has_gap or self._moved_s >= since_s:  # no member can tell what a new watch has missed
             since_s = 0
@@ -121,7 +121,14 @@ class RemoteChanges(ChangeSource):
         changes, self._changes = self._changes, []
         if self._index == SECRETS and (changes or self._renewed):
             self._watches.remote.secrets_changed()
+        self._to_compare, self._renewed = self._renewed, set()
         return changes
+
+    async def refresh(self, ino: int) -> None:
+        for place, reference in list(self._references(ino)):
+            if place in self._keys:
+                await self._add(place, reference, 0)
+        self._watches.wake()
 
     def _references(self, ino: int) -> Iterator[tuple[Place, Any]]:
         if ino in self._inodes.stems:
@@ -255,4 +262,4 @@ class RemoteChanges(ChangeSource):
         return (entry.content if self._index == KV else entry.number) or None
 
     def depends_on(self, ino: int, keyspaces: Container[bytes]) -> bool:
-        return ino in self._renewed
+        return ino in self._to_compare
