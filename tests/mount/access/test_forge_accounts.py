@@ -1,4 +1,4 @@
-"""The steps of docs/forge/accounts.md: by command after a login, as a local user, and on the pages."""
+"""The accounts of docs/logins.md: by command after a login, as a local user, and on the pages."""
 
 import json
 import os
@@ -14,11 +14,11 @@ from tests.support.forge.accounts import MANUAL, PEOPLE
 from tests.support.forge.gits import commit, make
 from tests.support.mount.clients import ClientHost, open_secrets
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.mounting import BIN
+from tests.support.mount.mounting import BIN, ROOT
 from tests.support.mount.smart_http import Server
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets.people import new_key
-from tests.support.sizes import cases, sized
+from tests.support.sizes import cases
 from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
@@ -62,8 +62,8 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
         (host.base / ".ssh/id_ed25519.pub").write_text(new_key() + "\r\n")
         login = "login", f"localhost:{server.port}", "--user", "ann", "--ca-cert", server.certificate, "--git"
         host.aspen(*login, stdin=b"secret")
-        blocks = re.findall(r"```sh\n(.*?)```", MANUAL.partition("## Name and")[2], re.DOTALL)
-        steps = "".join(line for block in blocks for line in block.splitlines(True)[: sized(1, long=9)])
+        pages = cases(MANUAL, long=[(ROOT / "docs/reference/access.md").read_text()])
+        steps = "".join(re.search(r"```sh\n(aspen account .*?)```", page, re.DOTALL)[1] for page in pages)
         printed = ""
         for step in steps.replace("~", str(host.base)).replace("policy.toml", f"{host.base}/p").splitlines():
             command, _, file = step.partition(" > ")

@@ -1,35 +1,16 @@
-"""docs/secrets/README.md, line by line, on a cluster of three; its last part makes another cluster."""
+"""docs/secrets.md, line by line, on a cluster of three; its reference page makes another cluster."""
 
 import ast
 import re
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import Network, usable_network
-from tests.support.mount.sessions import ANOTHER, type_in
+from tests.support.mount.sessions import ANOTHER, sessions, type_in
 from tests.support.waiting import wait_for
-
-PAGE = Path(__file__).parents[3] / "docs/secrets/README.md"
-
-
-def sessions() -> list[list[tuple[str, str]]]:
-    """(command, expected output) of each `$ ` line, by session; `> ` goes on with a command."""
-    found = []
-    for block in re.findall(r"```console\n(.*?)```", PAGE.read_text(), re.DOTALL):
-        steps: list[tuple[str, str]] = []
-        for line in block.splitlines(keepends=True):
-            if line.startswith("$ "):
-                steps.append((line[2:], ""))
-            elif line.startswith("> "):
-                steps[-1] = (steps[-1][0] + line[2:], "")
-            else:
-                steps[-1] = (steps[-1][0], steps[-1][1] + line)
-        found.append(steps)
-    return found
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +21,7 @@ def network() -> Iterator[Network]:
 
 
 def test_the_page_is_true_on_a_cluster_of_three(network: Network) -> None:
-    *first, last = sessions()
+    first, (last,) = sessions("docs/secrets.md"), sessions("docs/reference/secrets.md")
     assert any(ANOTHER in command for command, _ in last)
     another = Node(4, network)
     try:
@@ -49,7 +30,8 @@ def test_the_page_is_true_on_a_cluster_of_three(network: Network) -> None:
             for steps in first:
                 type_in(cluster[1], steps)
             shares = (cluster[1].base / "shares").read_text()
-            cluster[3].aspen("secrets", "unseal", stdin=shares.encode())
+            cluster[3].catch_up()
+            cluster[3].aspen("secrets", "unseal", stdin=(cluster[1].base / "new-shares").read_bytes())
             assert "hunter2" in cluster[3].sh("cat secrets/secret/app/db")
             token = re.findall(r"root token: (\S+)", shares)[0]
             assert same_by_hvac(cluster[1], token) == {"user": "app", "password": "hunter2"}
@@ -71,6 +53,6 @@ def same_by_hvac(node: Node, token: str) -> object:
         "import hvac, sys; client = hvac.Client('http://127.0.0.1:8200', token=sys.argv[1]); "
         "print(client.secrets.kv.v2.read_secret('app/db')['data']['data'])"
     )
-    shares = (node.base / "shares").read_text()
+    shares = (node.base / "new-shares").read_text()
     node.aspen("secrets", "unseal", stdin=shares.encode())
     return ast.literal_eval(node.run(sys.executable, "-c", code, token).stdout.decode())

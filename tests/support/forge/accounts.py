@@ -1,4 +1,4 @@
-"""A forge with two people who have logged in, under the policy of docs/forge/accounts.md."""
+"""A forge with two people who have logged in, under the policy of docs/logins.md."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ from aspenfs.web.connection import HttpPeer
 from tests.support.forge.forges import forge
 from tests.support.secrets.people import Place, rule
 
-MANUAL = (Path(__file__).parents[3] / "docs/forge/accounts.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs/logins.md").read_text()
 PEOPLE = re.search(r"```hcl\n(.*?)```", MANUAL, re.DOTALL)[1]
 
 

@@ -1,4 +1,4 @@
-"""The differences that are intended: the table in docs/secrets/http.md."""
+"""The differences that are intended: the table in docs/reference/vault.md."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from tools.stress_runs.vault_comparison.answers import Answer, Shape, differences
 
-PAGE: Final = Path(__file__).parents[3] / "docs" / "secrets" / "http.md"
+PAGE: Final = Path(__file__).parents[3] / "docs" / "reference" / "vault.md"
 HEADING: Final = "## Differences from Vault"
 
 

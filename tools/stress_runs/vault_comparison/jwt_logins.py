@@ -1,4 +1,4 @@
-"""The commands of docs/secrets/jwt.md as they stand, then logins with the stock `vault` command.
+"""The recipes of docs/logins.md, and then logins, all with the stock `vault` command.
 
 The issuers are the tests' own on loopback, and curl plays the browser.
 """
@@ -13,21 +13,13 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import cycle
 from pathlib import Path
-from typing import Final
 
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork, free_port
-from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES, Issuer, SigningKey
+from tests.support.secrets.issuer import GITHUB, Issuer, SigningKey
+from tests.support.secrets.recipes import JOBS, recipes
 from tests.support.web.self_signed import make
 from tools.stress_runs.vault_comparison.servers import Server
-
-PAGE: Final = Path(__file__).parents[3] / "docs/secrets/jwt.md"
-# Mount, role, the claims that it accepts, and changes to them that it refuses.
-JOBS: Final = (
-    ("github", "deploy", GITHUB, ({"repository_id": "75"}, {"ref": "refs/heads/next"}, {"aud": "other"})),
-    ("gitlab", "deploy", GITLAB | {"ref": "release/1/2"}, ({"ref": "next"}, {"ref_protected": "false"})),
-    ("k8s", "web", KUBERNETES, ({"sub": "system:serviceaccount:shop:db"}, {"exp": 1_700_000_000})),
-)
 
 
 def failures(program: str, server: Server, root: str) -> Iterator[str]:
@@ -46,11 +38,10 @@ def failures(program: str, server: Server, root: str) -> Iterator[str]:
 
         with Issuer("RS256") as plain, Issuer("RS256", certificate=home / "ca") as private:
             (home / "client-secret").write_text(plain.client_secret)
-            for script in re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL):
-                url = private.url if "ca.crt" in script else plain.url
-                script = re.sub(r"(?<=oidc_discovery_url=)\S+", url, script)
-                if (done := run(script.replace("vault login -method=oidc\n", ""), root)).returncode:
-                    yield f"jwt.md: {script.splitlines()[0]}: {done.stderr}"
+            for recipe in recipes(plain, private):
+                script = re.sub(r"aspen identity .*", "", recipe).replace("aspen secrets", "vault")
+                if (done := run(script, root)).returncode:
+                    yield f"logins.md: {script.splitlines()[0]}: {done.stderr}"
             for mount, role, claims, refused in JOBS:
                 issuer = private if mount == "k8s" else plain
                 login = f"vault write -field=policies auth/{mount}/login role={role} jwt=-"
@@ -89,7 +80,7 @@ def _in_browser(environment: dict[str, str], home: Path) -> Iterator[str]:
                 if line.strip().startswith("http://127.0.0.1:"):
                     browser = ["curl", "-sL", "--retry", "5", "--retry-connrefused", line.strip()]
                     subprocess.run(browser, env=environment, capture_output=True, timeout=60)
-            if login.wait() or not re.search(r"token_policies.*staff", output):
+            if login.wait() or not re.search(r"token_meta_role.*staff", output):
                 yield f"vault login -method=oidc: {output[-800:]}"
         finally:
             login.kill()

@@ -11,7 +11,7 @@ from tests.access.core.logins.jwt.nodes import ROLE, configured
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES
 
-PAGE = Path(__file__).parents[5] / "docs/secrets/jwt.md"
+PAGE = Path(__file__).parents[5] / "docs/logins.md"
 
 
 @in_trio
