@@ -327,7 +327,7 @@ def test_user_at_a_bound_is_refused_and_others_are_served(mount):
 
 
 def test_service_of_the_manual_follows_its_key_as_nobody_through_a_restart(mount):
-    script = re.search(r"```sh\n(.*?)```", Path(ROOT, "docs/events/users.md").read_text(), re.DOTALL)[1]
+    script = re.search(r"```sh\n(.*?)```", Path(ROOT, "docs/kv.md").read_text(), re.DOTALL)[1]
     nobody = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
     options = {"env": mount.environment, "cwd": "/", "text": True}
     kv = mount.mountpoint / "kv"

@@ -1,21 +1,20 @@
-"""The examples of docs/python.md, and topics through `aspenfs.client`, on one mount."""
+"""The Python examples of the manual, and topics through `aspenfs.client`, on one mount."""
 
 import json
 import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from aspenfs.client import Client
-from tests.support.mount.mounting import Mount
+from tests.support.mount.mounting import ROOT, Mount
 
 pytestmark = pytest.mark.mount
 
-PAGE = (Path(__file__).parents[3] / "docs/python.md").read_text(encoding="utf-8")
-SERVICE, *EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+PAGES = "".join((ROOT / page).read_text(encoding="utf-8") for page in ("docs/kv.md", "docs/topics.md"))
+SERVICE, *EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGES, re.DOTALL | re.MULTILINE)
 # It imports first, because the checkout may be closed to other users.
 AS_NOBODY = "import os, aspenfs.client.api; os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
 
@@ -37,7 +36,6 @@ def test_the_examples_run(alone, monkeypatch, capsys):
         exec(example, {})
     assert re.sub(r"(?m)^\d+ ", "", capsys.readouterr().out).splitlines() == [
         "b'jobs/1' b'new'",
-        "b'jobs/1' deleted",
         "b'resize 1.png' {'from': b'web'} 1",
         "b'stop' {'from': b'web'} 1",
     ]

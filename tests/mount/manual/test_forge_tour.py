@@ -1,4 +1,7 @@
-"""docs/forge/README.md, line by line: three hosts, a browser, and a laptop without a mount."""
+"""docs/git.md and docs/reviews.md, line by line: three hosts, a browser, and a laptop without a mount.
+
+Commands whose prompt names no host run on a, and only with `--long`.
+"""
 
 import json
 import re
@@ -8,12 +11,16 @@ import pytest
 
 from tests.support.forge.gits import PLAIN
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import ProxyNetwork, free_port
+from tests.support.mount.sessions import pattern
+from tests.support.sizes import sized
 from tests.support.web.browser import chromium
 from tests.support.web.self_signed import make
 
-PAGE = Path(__file__).parents[3] / "docs/forge/README.md"
-STEP = re.compile(r"^(\w+)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", re.MULTILINE)
+PAGES = "".join((ROOT / page).read_text() for page in ("docs/git.md", "docs/reviews.md"))
+IS_LONG = bool(sized(0, long=1))
+STEP = re.compile(r"^(\w*)\$ (.*)\n((?:(?!\w*\$ |```).*\n)*)", re.MULTILINE)
 pytestmark = pytest.mark.timeout(400)
 
 
@@ -33,7 +40,7 @@ class Terminal:
         script = f"exec 3>&2 2>&1; cd {self._directory}; {self._local(command)} && pwd >&3"
         done = self._node.run("bash", "-c", script, timeout_s=90)
         self._directory, output = done.stderr.decode().strip(), done.stdout.decode()
-        assert re.fullmatch(re.escape(self._local(expected)).replace("…", ".*"), output), (command, output)
+        assert re.fullmatch(pattern(self._local(expected)), output), (command, output)
         return output
 
 
@@ -46,6 +53,16 @@ def approve(url: str, token: str) -> None:
         browser.follow("Approve")
 
 
+def report_check(terminal: Terminal) -> None:
+    """Plays the CI system, under the policy that the page shows."""
+    policy = re.search(r"(?s)```toml\n(.*?)```", PAGES)[1]
+    request = re.search(r"(?s)```sh\n(curl .*?)\n```", PAGES)[1]
+    terminal.type(f"echo '{policy}' | aspen forge policy team/app -", "…\n")
+    token = "TOKEN=$(aspen forge token ci --checks team/app) COMMIT=$(cat patches/2/head)"
+    terminal.type(f"{token}; {request} --fail --cacert /etc/aspen.crt", "…\n")
+    terminal.type("cat patches/2/checks/tests", "success…\n")
+
+
 def test_the_tour_is_true(tmp_path: Path) -> None:
     make(tmp_path / "tls", "localhost")
     password = tmp_path / "password"
@@ -56,17 +73,35 @@ def test_the_tour_is_true(tmp_path: Path) -> None:
         cluster.start()
         server.aspen("secrets", "init")
         terminals = {"laptop": Terminal(server, tmp_path / "laptop", {"c:8200": address})}
+        shared = {
+            "c:8200": address,
+            "*:8200": f"127.0.0.1:{free_port()}",
+            "/etc/aspen.": f"{tmp_path}/tls.",
+            "https://example.org/lib.git": f"{tmp_path}/b/app",
+            "OLD_ID": "$(git rev-parse logo)",
+            " bob": " nobody",
+        }
         for name, node in zip("abc", cluster, strict=True):
             places = {"/mnt/aspen": str(node.mountpoint), "/var/lib/aspenfs": str(node.state)}
-            terminals[name] = Terminal(node, tmp_path / name, places)
+            terminals[name] = Terminal(node, tmp_path / name, places | shared)
             node.extra = {**PLAIN, "LC_ALL": "C", "no_proxy": "*"}
         server.extra |= {"GIT_SSL_CAINFO": f"{tmp_path}/tls.crt", "GIT_ASKPASS": str(password)}
-        for host, command, expected in STEP.findall(PAGE.read_text()):
-            output = terminals[host].type(command, expected)
+        for host, command, expected in STEP.findall(PAGES):
+            if not (host or IS_LONG):
+                continue
+            output = terminals[host or "a"].type(command, expected)
             if "forge token" in command:
-                password.write_text(f"#!/bin/sh\necho {output}")
+                token = output.strip()
+                password.write_text(f"#!/bin/sh\necho {token}")
                 password.chmod(0o700)
-                approve(f"https://{address}", output.strip())
+            elif "patches/1/title" in command:
+                approve(f"https://{address}", token)
+        if IS_LONG:
+            report_check(terminals["c"])
+        terminals["laptop"].type("git pull -q", "")
+        terminals["a"].type("kill -9 $(cat /var/lib/aspenfs/{keeper,daemon}.pid)", "")
+        terminals["laptop"].type("git tag v1.0 && git push -q origin v1.0", "")
+        terminals["b"].type("cat /mnt/aspen/forge/team/app/tags/v1.0/settings", "timeout = 30\n")
         assert not cluster[1].lives
         assert json.loads(server.aspen("patch", "show", "team/app", "1", "--json"))["state"] == "merged"
         assert cluster[2].sh("git -C forge/team/app.git fsck --full 2>&1") == ""

@@ -1,4 +1,4 @@
-"""docs/events/hooks.md, line by line, on a cluster of three and a second cluster."""
+"""The hooks of docs/watches.md, line by line, on a cluster of three and a second cluster."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import free_port, usable_network
 from tests.support.waiting import wait_for
 
-PAGE = Path(__file__).parents[3] / "docs/events/hooks.md"
+PAGE = Path(__file__).parents[3] / "docs/watches.md"
 # These are typed again until the hook has acted.
 LOOKS = ("cat /mnt", "aspen hook list", "aspen hook history", "aspen topic consume")
 GIT = "GIT_CONFIG_GLOBAL=/dev/null GIT_AUTHOR_NAME=ann GIT_COMMITTER_NAME=ann EMAIL=ann@example.org"
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.timeout(300)
 
 def steps() -> Iterator[tuple[str, str, str]]:
     """(host, command, expected output)"""
-    typed = "".join(re.findall(r"```console\n(.*?)```", PAGE.read_text(), re.DOTALL))
+    typed = "".join(re.findall(r"```console\n(\w.*?)```", PAGE.read_text(), re.DOTALL))
     _, *parts = re.split(r"^([\w,]+)\$ (.*\n(?:> .*\n)*)", typed, flags=re.MULTILINE)
     for hosts, command, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
         for host in hosts.split(","):
@@ -73,6 +73,10 @@ def test_the_page_is_true() -> None:
             cluster[2].sh("stat -c %U files/www/index.html; ls cluster/hooks")
             == "www-data\norders.toml\nsite.toml\n"
         )
+        site = (
+            r"(?m)^site +exec +active +n2 +2 +\d+ +0$(?s:.*)^site has no standby on n1: it is not connected"
+        )
+        cluster.wait_for(lambda: bool(re.search(site, cluster[3].sh("aspen hook list 2>&1"))), 60)
         # The receiver has the first order before the sender has recorded that.
         cluster.wait_for(lambda: cluster[3].call("hook.list", timeout_s=60)[0]["delivered"] == 1, 60)
         hq.aspen("hook", "ticket", "revoke", "shop")

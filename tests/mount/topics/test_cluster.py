@@ -13,7 +13,6 @@ import pytest
 
 from aspenfs.client.connection import ControlClient
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.mounting import ROOT
 
 SMALL_LOG = True
 
@@ -87,9 +86,33 @@ def typed(process: "subprocess.Popen[str]", command: str) -> str:
     return printed
 
 
-def test_session_of_the_documentation_loses_no_job_when_a_worker_and_the_leader_die(cluster: Cluster) -> None:
-    (block,) = re.findall(r"```console\n(.*?)```", (ROOT / "docs/events/topics.md").read_text(), re.DOTALL)
-    steps = re.findall(r"([abc])\$ (.*)\n((?:(?![abc]\$ ).*\n)*)", block)
+# Host a is the leader. Job 13 fails until its cause is removed.
+POOL = """
+a$ mkdir done && touch broken-13
+a$ echo 'n=$(cat); sleep 0.1; test ! -e broken-$n && touch done/$n' > job.sh
+a$ aspen topic create jobs --max-age 7d
+a$ aspen topic group create jobs pool --timeout 2s
+a$ seq 40 | aspen topic publish jobs
+b$ aspen topic consume jobs --group pool --exec 'sh job.sh' --retry-delay 50ms --follow &
+c$ aspen topic consume jobs --group pool --exec 'sh job.sh' --retry-delay 50ms --workers 2 &
+b$ until test -e done/5; do sleep 0.1; done; kill -9 $!
+a$ kill -9 $(cat /var/lib/aspenfs/{keeper,daemon}.pid)
+c$ wait $!; ls done | wc -l
+39
+c$ aspen topic groups jobs
+GROUP  MODE       TIMEOUT  MEMBERS  LEASED  LAG  DEAD  SKIPPED
+pool   competing  2s       0        0       0    1     0
+c$ aspen topic dead jobs pool
+13
+b$ rm broken-13 && aspen topic redrive jobs pool
+redriven: 1
+b$ aspen topic consume jobs --group pool --exec 'sh job.sh'; ls done | wc -l
+40
+"""
+
+
+def test_a_pool_loses_no_job_when_a_worker_and_the_leader_die(cluster: Cluster) -> None:
+    steps = re.findall(r"([abc])\$ (.*)\n((?:(?![abc]\$ ).*\n)*)", POOL)
     assert len(steps) > 10
     leader = cluster.wait_leader()
     hosts = dict(zip("abc", sorted(cluster, key=lambda node: node is not leader), strict=True))

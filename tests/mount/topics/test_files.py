@@ -154,7 +154,8 @@ HANDLERS = {
 
 def recipe(language: str, group: Path) -> list[str]:
     """The command that runs a worker of the manual."""
-    page = (Path(__file__).parents[3] / "docs/events/files.md").read_text()
+    docs = Path(__file__).parents[3] / "docs"
+    page = (docs / "topics.md").read_text() + (docs / "reference/topics.md").read_text()
     text = re.findall(f"```{language}\n(.*?)```", page, re.DOTALL)[0]
     script = f"{HANDLERS[language]}\n" + text.replace("/mnt/aspen/topics/jobs/groups/workers", str(group))
     return ["node", "--input-type=module", "-e", script] if language == "js" else [language, "-c", script]

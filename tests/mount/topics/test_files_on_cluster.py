@@ -1,4 +1,4 @@
-"""docs/events/files.md on three hosts: its session, its worker, and `tail -f`."""
+"""The files of docs/topics.md on three hosts: its session, its worker, and `tail -f`."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from tests.support.mount.sessions import type_in
 
 SMALL_LOG = True
 
-PAGE = (ROOT / "docs/events/files.md").read_text()
+PAGE = (ROOT / "docs/topics.md").read_text().partition("## Publish and consume through files")[2]
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.support.forge.gits import run
 
-MANUAL = Path(__file__).parents[3] / "docs/forge/by-path.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/git.md"
 # Each line runs in a work tree. $F is the folder of the bare repositories, $R one of them, and `r` runs git
 # in that. `c` commits a file. A line with `!` fails on a disk too. Exit codes, outputs and refs must agree.
 PRELUDE = 'R=$F/r.git; r() { git -C $R "$@"; }; c() { echo $1 > $1; git add $1; git commit -qm $1; }; '

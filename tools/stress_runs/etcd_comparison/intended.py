@@ -1,10 +1,10 @@
-"""The differences that are intended, each with the words by which the table in docs/etcd.md names it."""
+"""The differences that are intended, each with the words by which docs/reference/etcd.md names it."""
 
 from collections.abc import Collection, Iterable, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs" / "etcd.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/etcd.md"
 HEADING = "## What differs from etcd"
 
 # A pattern for the kind of a difference, and words of its row.

@@ -93,7 +93,7 @@ def test_only_the_settings_that_the_previous_release_lacks_need_a_higher_level()
 
 
 def test_the_host_file_of_the_docs_allows_what_it_names_and_no_more() -> None:
-    page = (Path(__file__).parents[4] / "docs/events/hooks.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/events.md").read_text()
     allowed = allowlist.parse(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0])
     assert allowed.user_for(["/usr/bin/systemctl", "reload", "nginx"]) == "root"
     assert allowed.user_for(["/usr/bin/systemctl", "reload", "nginx", "sshd"]) is None
@@ -106,7 +106,7 @@ def test_the_host_file_of_the_docs_allows_what_it_names_and_no_more() -> None:
 
 
 def test_the_patient_webhook_of_the_docs_retries_for_three_to_six_days() -> None:
-    page = (Path(__file__).parents[4] / "docs/events/hooks.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/events.md").read_text()
     retry = parse(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[1]).retry
     totals_s = [sum(retry.pause_s(n, 0, chance) for n in range(1, retry.attempts)) for chance in (1, 0)]
     assert [round(one / 86_400) for one in totals_s] == [3, 6]
