@@ -1,5 +1,5 @@
-"""The sessions on three hosts, line by line: docs/getting-started.md makes the cluster, the README uses it,
-and docs/clients.md adds two clients, one of them behind NAT and not root.
+"""The sessions on three hosts: docs/getting-started.md makes the cluster, docs/members.md changes
+it, and docs/clients.md adds two clients, one of them behind NAT and not root.
 
 Each host has a network, a name and a view of the file system of its own, so the lines are typed as they are.
 Where namespaces are not allowed all run on this one, and paths and addresses are put in.
@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +25,8 @@ from aspenfs.host.paths import runtime_path
 from tests.support.forge.gits import PLAIN
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.support.mount.networks import PORT, HostNetwork, Network, usable_network
+from tests.support.mount.sessions import pattern
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
@@ -35,7 +38,6 @@ SETTLES_S = 30  # what is asked for here comes about by itself, but who types it
 SETTLING = ("aspen status", "cat /mnt/aspen/cluster/", "cat ~/builds/files/")
 ANYTHING = "…"
 REFUSED = "cat: "  # a line that prints this is meant to fail
-REPOSITORY = "git init -q -b main ~/app; git -C ~/app commit -q --allow-empty -m 'Add settings'"
 
 SET_UP = f"""
 hostname $NAME
@@ -199,10 +201,6 @@ def places() -> Iterator[dict[str, Place]]:
         shutil.rmtree(base)
 
 
-def pattern(expected: str) -> str:
-    return ".*".join(map(re.escape, expected.split(ANYTHING)))
-
-
 def typed(place: Place, command: str, expected: str) -> str:
     """What the line printed; typed again, if it asks for what is to come, until that is there."""
     end = time.monotonic() + SETTLES_S
@@ -246,14 +244,7 @@ def builds_through(places: dict[str, Place], kill: Callable[[], object]) -> None
         assert place.member() in ("a", "c")
 
 
-def test_the_sessions_on_three_hosts_and_two_clients_print_what_the_pages_say(
-    places: dict[str, Place],
-) -> None:
-    places["a"].run(REPOSITORY)
-    session = steps("docs/getting-started.md")
-    session += [step._replace(command=f"cd {MOUNTPOINT}; {step.command}") for step in steps("README.md")]
-    if "ci" in places:  # NAT needs namespaces
-        session += steps("docs/clients.md")
+def type_on_hosts(places: dict[str, Place], session: list[Step]) -> None:
     words: dict[str, str] = {}  # the last ticket and the last credentials, by how the pages abridge them
     for host, command, expected in session:
         for abridged, word in words.items():
@@ -265,3 +256,19 @@ def test_the_sessions_on_three_hosts_and_two_clients_print_what_the_pages_say(
         assert re.fullmatch(pattern(expected), printed), f"{host}$ {command}\n{printed}"
         if found := re.search(r"(aspen(client)?1-)\S+", printed):
             words[found[1] + ANYTHING] = found[0]
+
+
+def test_the_sessions_on_three_hosts_and_two_clients_print_what_the_pages_say(
+    places: dict[str, Place],
+) -> None:
+    session = steps("docs/getting-started.md")
+    if "ci" in places:  # NAT needs namespaces
+        session += steps("docs/clients.md")
+    type_on_hosts(places, session)
+
+
+@long_only
+def test_a_member_is_added_and_removed_as_the_page_says(places: dict[str, Place]) -> None:
+    two_hosts = takewhile(lambda step: step.host != "c", steps("docs/getting-started.md"))
+    type_on_hosts(places, [*two_hosts, *steps("docs/members.md")])
+    assert "c" not in places["a"].run("aspen member list").split()
