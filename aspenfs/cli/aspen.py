@@ -12,8 +12,8 @@ from typing import Any
 import click
 
 from aspenfs.client.connection import TIMEOUT_SECONDS
-from aspenfs.console.options import USERS_COMMANDS, GlobalOptions, LazyGroup
-from aspenfs.console.output import EXIT_CODES_HELP
+from aspenfs.console.options import USERS_COMMANDS, GlobalOptions, LazyGroup, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, print_json
 from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
 from aspenfs.host import installed
@@ -28,28 +28,44 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "check": ("aspenfs.cli.check", "check", "Verify every row and every byte; repair offline."),
     "chunks": ("aspenfs.cli.chunks", "chunks", "Keep the bytes of files in an object store: move, status."),
     "completion": ("aspenfs.cli.completion", "completion", "Print the completion script of a shell."),
+    "help": ("aspenfs.console.guesses", "help_", "Show the help of a command."),
     "init": ("aspenfs.cli.init", "init", "Make a new cluster of one node, and mount it."),
     "install-system": (
         "aspenfs.cli.install_system",
         "install_system",
-        "Mount helper, manual page, unit, completion: put in place.",
+        "Install the mount helper, unit and manual pages.",
     ),
     "join": ("aspenfs.cli.join", "join", "Make this host a member of a cluster, and mount it."),
-    "leader": ("aspenfs.cli.leader", "leader", "Who leads: transfer."),
-    "member": ("aspenfs.cli.member", "member", "Who belongs to it: list, promote, demote, remove."),
-    "recover": ("aspenfs.cli.recover", "recover", "Go on without a majority, as a new cluster."),
+    "leader": ("aspenfs.cli.leader", "leader", "The Raft leader: transfer."),
+    "member": ("aspenfs.cli.member", "member", "The members: list, promote, demote, remove."),
+    "recover": ("aspenfs.cli.recover", "recover", "Continue as a new cluster after the quorum is lost."),
     "restart": (
         "aspenfs.cli.restart",
         "restart",
         "Replace the daemon, while programs go on using the mount.",
     ),
-    "restore": ("aspenfs.cli.restore", "restore", "Make a new cluster of a backup; take a path out."),
+    "restore": ("aspenfs.cli.restore", "restore", "Restore a cluster, or one path, from a backup."),
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a loss of power."),
-    "status": ("aspenfs.cli.status", "status", "Is it healthy, and if not, what to do."),
-    "ticket": ("aspenfs.cli.ticket", "ticket", "What lets a new node in: create, list, revoke."),
+    "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
+    "ticket": ("aspenfs.cli.ticket", "ticket", "Tickets for new members: create, list, revoke."),
+    "version": (__name__, "version", "Print the installed version."),
 }
 for _record in records():
     COMMANDS.update(_record.commands)
+
+# The help lists the commands of other people's features after these.
+SECTIONS = {
+    "Get started": ("setup", "init", "ticket", "join", "status"),
+    "Files": ("snapshot", "trash", "quota", "sync"),
+    "Keys and secrets": ("kv", "lock", "election", "secrets"),
+    "Git": ("forge", "issue", "patch", "review", "git-credential"),
+    "Messages and events": ("topic", "watch", "hook"),
+    "People and access": ("account", "login", "logout", "identity", "access", "audit"),
+    "Clients": ("export", "client", "attach"),
+    "Run the cluster": ("member", "leader", "restart", "ca", "chunks"),
+    "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
+    "This installation": ("help", "version", "completion", "install-system"),
+}
 
 
 class _Seconds(click.FloatRange):
@@ -62,9 +78,19 @@ class _Seconds(click.FloatRange):
         return super().convert(value if seconds is None else seconds, param, ctx)
 
 
+@click.command()
+@json_option
+def version(as_json: bool) -> None:
+    """Print the installed version. `aspen status` shows the version that the daemon runs."""
+    if as_json:
+        print_json({"version": installed.release() or None})
+    else:
+        click.echo(f"aspen {installed.release() or '(not installed)'}")
+
+
 def _print_version(ctx: click.Context, param: click.Parameter, asked: bool) -> None:
     if asked:
-        click.echo(f"aspen {installed.release() or '(not installed)'}")
+        ctx.invoke(version, as_json=False)
         ctx.exit()
 
 
@@ -82,7 +108,10 @@ Try:
   aspen status
   aspen kv put app/db/host db1.example.net
   aspen kv get app/db/host
-  aspen kv --help
+  aspen help kv
+
+`ls` and `list` are the same command, and so are `rm`, `remove` and `delete`. Only `aspen secrets list` and
+`aspen secrets delete` differ: they take the paths of Vault's API. Commands that report take --json.
 
 \b
 Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and completion:
@@ -92,7 +121,11 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
 
 
 @click.group(
-    cls=LazyGroup, table=COMMANDS, epilog=_EPILOG, context_settings={"help_option_names": ["-h", "--help"]}
+    cls=LazyGroup,
+    table=COMMANDS,
+    sections=SECTIONS,
+    epilog=_EPILOG,
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.option(
     "--state-dir",
@@ -117,13 +150,15 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
     expose_value=False,
     is_eager=True,
     callback=_print_version,
-    help="Show the version and end.",
+    help="Show the version and exit.",
 )
 @click.pass_context
 def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
-    """Talks to the aspenfs daemon of this host: its keys, its health.
+    """aspenfs replicates files, keys, secrets, git repositories and message topics across your hosts, and
+    mounts them as one directory tree.
 
-    It finds the daemon by its state directory. Everything it writes is on disk when it returns.
+    This command sets up a cluster, and works with it through the daemon of this host. Everything that it
+    writes is on disk when it returns.
     """
     ctx.obj = GlobalOptions(state_dir or None, timeout_s, ctx.invoked_subcommand in USERS_COMMANDS)
 

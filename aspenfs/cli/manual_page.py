@@ -7,6 +7,7 @@ from typing import Final
 
 import click
 
+from aspenfs.console.guesses import commands_below
 from aspenfs.console.output import EXIT_CODES_HELP
 
 _ESCAPES: Final = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", "`": r"\(ga", '"': r"\(dq"})
@@ -38,13 +39,9 @@ def manual_page() -> str:
 
 def _commands(parent: click.Context) -> Iterator[str]:
     """Yields a subsection for each command below `parent`, at any depth."""
-    if isinstance(group := parent.command, click.Group):
-        for name in group.list_commands(parent):
-            if (command := group.get_command(parent, name)) and not command.hidden:
-                context = click.Context(command, parent, name)
-                yield f".SS {_escaped(context.command_path)}"
-                yield from _description(context)
-                yield from _commands(context)
+    for context in commands_below(parent):
+        yield f".SS {_escaped(context.command_path)}"
+        yield from _description(context)
 
 
 def _description(context: click.Context) -> Iterator[str]:

@@ -6,13 +6,14 @@ Each start of `aspen` imports this module, so it must import nothing slow. Times
 
 import importlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 import click
 from click.core import ParameterSource
 
 from aspenfs.client.connection import ControlClient
+from aspenfs.console import guesses
 from aspenfs.console.output import Failure, failures
 from aspenfs.host.paths import (
     STATE_DIR_VARIABLE,
@@ -31,27 +32,49 @@ USERS_COMMANDS: Final = ("kv", "lock", "election", "watch", "topic")  # also for
 
 class LazyGroup(click.Group):
     """A click group that imports each command on first use. `table` supplies the short help without an
-    import.
+    import. `sections` groups the commands of the help under titles.
     """
 
-    def __init__(self, *args: Any, table: dict[str, tuple[str, str, str]], **kwargs: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        table: dict[str, tuple[str, str, str]],
+        sections: Mapping[str, Sequence[str]] | None = None,
+        **kwargs: Any,
+    ) -> None:
         super().__init__(*args, **kwargs)
-        self.table = table
+        self.table, self.sections = table, sections or {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(self.table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in self.table:
-            return None
-        module, attribute, _ = self.table[cmd_name]
+        name = guesses.aliases(self.table).get(cmd_name, cmd_name)
+        if name not in self.table:
+            return guesses.help_ if name == "help" else None
+        module, attribute, _ = self.table[name]
         command: click.Command = getattr(importlib.import_module(module), attribute)
-        _add_state_dir_option(command)
+        _extend(command)
         return command
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:
+            raise guesses.no_such_command(ctx, error.command_name, self.table) from None
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, self.table[name][2]) for name in self.list_commands(ctx)])
+        width = max(map(len, self.table))
+        others = sorted(set(self.table).difference(*self.sections.values()))
+        for title, names in [
+            *self.sections.items(),
+            ("Other commands" if self.sections else "Commands", others),
+        ]:
+            if rows := [(name.ljust(width), self.table[name][2]) for name in names if name in self.table]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
 
 
 class GlobalOptions:
@@ -97,14 +120,15 @@ class GlobalOptions:
         return ControlClient(self.socket_path, **{"timeout_s": self.timeout_s, **options})
 
 
-def _add_state_dir_option(command: click.Command) -> None:
+def _extend(command: click.Command) -> None:
     """Adds a hidden --state-dir option to a command and its subcommands, so that it is also accepted after
-    their names.
+    their names. Groups also get their aliases.
     """
     # a LazyGroup does this in get_command
     if isinstance(command, click.Group) and not isinstance(command, LazyGroup):
         for each in command.commands.values():
-            _add_state_dir_option(each)
+            _extend(each)
+        guesses.add_hidden_commands(command)
     if not any("--state-dir" in param.opts for param in command.params):
         command.params.append(
             click.Option(

@@ -1,29 +1,91 @@
 """What `aspen` does without a daemon: help, completion, and the refusal of wrong usage."""
 
+import re
 from pathlib import Path
 
+import click
 import pytest
 from click.shell_completion import ShellComplete
 
 from aspenfs.cli.aspen import COMMANDS, aspen
+from aspenfs.console.guesses import commands_below
 from aspenfs.host import installed
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 
+# These only confirm a change, or their output is a file or a protocol of another program.
+WITHOUT_JSON = {
+    "aspen": "completion git-credential help install-system logout",
+    "aspen account": "set",
+    "aspen account key": "remove",
+    "aspen account token": "revoke",
+    "aspen chunks": "abandon login logout release relocate",
+    "aspen forge": "delete rename sshd",
+    "aspen hook": "pause put remove replay resume",
+    "aspen hook ticket": "revoke",
+    "aspen identity": "disable enable inherit link unlink",
+    "aspen secrets": "delete destroy guard rm seal undelete",
+    "aspen secrets opener": "add rm",
+    "aspen secrets policy": "put rm",
+    "aspen secrets sops": "decrypt edit encrypt exec-env rotate",
+}
 
-def test_every_command_that_a_help_lists_has_a_help(tmp_path: Path) -> None:
-    lines = [""]
-    for line in lines:  # grows
-        text = Aspen(tmp_path)(f"{line} --help")
-        assert text.startswith(f"Usage: aspen{line} ")
-        rows = text.partition("\nCommands:\n")[2].partition("\n\n")[0].splitlines()
-        lines += [f"{line} {row.split()[0]}" for row in rows if row[2] != " "]
-    assert {line.strip() for line in lines} > {*COMMANDS, "secrets policy rm"}
+
+@pytest.fixture(scope="module")
+def commands():
+    found = {one.command_path[6:]: one for one in commands_below(click.Context(aspen, info_name="aspen"))}
+    assert found.keys() > {*COMMANDS, "secrets policy rm"}
+    return found
+
+
+def test_every_command_has_a_help_by_either_word(tmp_path, commands):
+    run = Aspen(tmp_path)
+    for line in commands:
+        text = run(f"{line} --help")
+        assert text.startswith(f"Usage: aspen {line} ")
+        assert run(f"help {line}") == text
+
+
+def test_the_help_lists_every_command_once_under_a_task(tmp_path):
+    text = Aspen(tmp_path)("help").partition("Try:")[0]
+    assert "Other commands" not in text, "add the new command to SECTIONS"
+    assert sorted(re.findall(r"^  (\w\S+)  ", text, re.MULTILINE)) == sorted(COMMANDS)
+
+
+@pytest.mark.parametrize("synonyms", [("list", "ls"), ("delete", "remove", "rm")])
+def test_synonyms_work_wherever_one_of_them_does(commands, synonyms):
+    other_meanings = set()
+    for line, one in commands.items():
+        for word in synonyms if one.info_name in synonyms else ():
+            if one.parent.command.resolve_command(one.parent, [word])[1].callback is not one.command.callback:
+                other_meanings |= {line, f"{line.rpartition(' ')[0]} {word}"}
+    assert other_meanings == {f"secrets {word}" for word in synonyms}
+
+
+def test_every_mistyped_command_gets_a_suggestion(tmp_path, commands):
+    for line, one in commands.items():
+        assert f"'{one.info_name}'" in Aspen(tmp_path)(f"{line}x", USAGE).partition("Did you mean")[2]
+
+
+def test_every_command_that_reports_takes_json(commands):
+    assert {
+        one.command_path
+        for one in commands.values()
+        if not isinstance(one.command, click.Group)
+        and not any("--json" in parameter.opts for parameter in one.command.params)
+    } == {f"{group} {name}" for group, names in WITHOUT_JSON.items() for name in names.split()}
 
 
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [
         ("--version", 0, f"aspen {installed.release()}\n"),
+        ("version", 0, f"aspen {installed.release()}\n"),
+        ("version --json", 0, f'{{"version": "{installed.release()}"}}\n'),
+        ("kv help get", 0, "Usage: aspen kv get "),
+        ("snapshot help", 0, "Usage: aspen snapshot "),
+        ("help secret", USAGE, "'secrets'"),
+        ("help secrets remove", 0, "`undelete`"),
+        ("unseal", USAGE, "aspen secrets unseal"),
         ("completion bash", 0, "_ASPEN_COMPLETE"),
         ("stauts", USAGE, "No such command 'stauts'"),
         ("check --cluster --offline", USAGE, "without --offline"),

@@ -31,6 +31,7 @@ from aspenfs.console.output import (
     flush,
     print_bytes,
     print_json,
+    to_json,
 )
 from aspenfs.console.table import print_table
 
@@ -108,10 +109,12 @@ def _shown_as(settings: GlobalOptions, path: str) -> Sequence[str]:
 
 @audit.command("hash")
 @click.argument("path")
+@json_option
 @click.pass_obj
-def hash_(settings: GlobalOptions, path: str) -> None:
+def hash_(settings: GlobalOptions, path: str, as_json: bool) -> None:
     """Print what the trail shows in place of PATH, such as secret/app/db or transit/encrypt/orders."""
-    click.echo(_hash(settings, _api_paths(settings, path)[0]))
+    found = _hash(settings, _api_paths(settings, path)[0])
+    click.echo(to_json({"hash": found}) if as_json else found)
 
 
 # --- tail ---
@@ -124,8 +127,11 @@ def hash_(settings: GlobalOptions, path: str) -> None:
 @click.option("-f", "--follow", is_flag=True, help="Go on with those that come, until interrupted.")
 @click.option("--path", metavar="PATH", help="Only those of this path, such as secret/app/db or forge/app.")
 @click.option("--trail", type=click.Choice(TRAILS), help="Only those of this trail.")
+@json_option
 @click.pass_obj
-def tail(settings: GlobalOptions, count: int, follow: bool, path: str | None, trail: str | None) -> None:
+def tail(
+    settings: GlobalOptions, count: int, follow: bool, path: str | None, trail: str | None, as_json: bool
+) -> None:
     """Print this host's newest records as lines of JSON, the newest last."""
     top = settings.directory.path / DIRECTORY
     trails = {directory_of(top, name): found for name, found in _files(top).items() if trail in (None, name)}

@@ -238,6 +238,7 @@ def unlink(settings: GlobalOptions, alias: str) -> None:
 @click.option("--remove", multiple=True, metavar="WHO", help="Take this entity out.")
 @click.option("--alias", metavar="METHOD:NAME", help="Its members are those of this group of a login.")
 @click.option("--policies", metavar="NAME,...", help="Replace the policies that its members get.")
+@json_option
 @click.pass_obj
 def group(
     settings: GlobalOptions,
@@ -246,6 +247,7 @@ def group(
     remove: tuple[str, ...],
     alias: str | None,
     policies: str | None,
+    as_json: bool,
 ) -> None:
     """Show the group NAME, or create or change it."""
     if alias and (add or remove):
@@ -258,7 +260,10 @@ def group(
         raise Failure(f"there is no group {name!r}", advice="create it with --add, --alias or --policies")
     members = sorted(_lookup(settings, "entity", id=id_)["name"] for id_ in known["member_entity_ids"])
     source = _aliases({"aliases": [known["alias"]] if known["alias"] else []})
-    for label, values in {"members": members, "alias": source, "policies": known["policies"]}.items():
-        click.echo(f"{label:<8}  {_printable(', '.join(values)) or '-'}")
+    if as_json:
+        print_json({**known, "members": members})
+    else:
+        for label, values in {"members": members, "alias": source, "policies": known["policies"]}.items():
+            click.echo(f"{label:<8}  {_printable(', '.join(values)) or '-'}")
     for policy in known["policies"] if policies else ():
         _warn_if_missing(settings, f"sys/policies/acl/{policy}", f"there is no policy {policy} yet")

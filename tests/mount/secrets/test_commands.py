@@ -120,6 +120,35 @@ def test_an_answer_that_is_not_json_is_printed_as_it_is(aspen: Aspen) -> None:
     assert aspen("secrets read pki/ca/pem").strip() == made[made.index("-----BEGIN") :].strip()
 
 
+def test_reports_in_json_agree_with_those_in_text(aspen: Aspen, shares: list[str], tmp_path: Path) -> None:
+    def report(line: str, stdin: str = "") -> Any:
+        return json.loads(aspen(f"{line} --json", stdin=stdin))
+
+    for line, field in (
+        (f"secrets keygen {tmp_path}/key", "recipient"),
+        ("secrets policy show default", "policy"),
+        ("audit hash secret/a", "hash"),
+    ):
+        assert report(line)[field].strip() == aspen(line).strip()
+    aspen(f"secrets opener add listed {tmp_path}/key")
+    assert report("secrets opener list") == aspen("secrets opener ls").split()
+    aspen("secrets opener delete listed")
+    assert "secret/data/listed" in report("secrets allow 4711 secret/listed")["rules"][0]["paths"]
+    assert "listed" not in str(report("secrets disallow 4711 secret/listed"))
+    assert report("identity group listed --policies default")["policies"] == ["default"]
+    new = report("secrets rekey --shares 3 --threshold 2", "".join(shares))["keys_base64"]
+    shares[:] = [f"share {number}: {share}\n" for number, share in enumerate(new, 1)]
+    aspen("secrets seal")
+    aspen("secrets unseal", stdin="".join(shares))
+
+
+def test_list_takes_the_path_of_secrets_and_delete_points_to_rm(aspen: Aspen) -> None:
+    aspen("secrets put secret/guessed/db a=1")
+    assert "`aspen secrets rm secret/guessed/db`" in aspen("secrets delete secret/guessed/db", REFUSED)
+    assert aspen("secrets list secret/guessed") == "db\n"
+    assert aspen("secrets list secret/ --json") == aspen("secrets ls secret/ --json")
+
+
 def test_a_policy_is_written_listed_and_removed(aspen: Aspen, tmp_path: Path) -> None:
     text = 'path "secret/*" { capabilities = ["read"] }\n'
     (tmp_path / "team.hcl").write_text(text)

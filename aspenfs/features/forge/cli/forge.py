@@ -343,17 +343,22 @@ def gc(settings: GlobalOptions, name: str, keep_s: int | None, force: bool, as_j
 
 @click.command("fsck")
 @click.argument("name", required=False)
+@json_option
 @click.pass_obj
-def fsck(settings: GlobalOptions, name: str | None) -> None:
+def fsck(settings: GlobalOptions, name: str | None, as_json: bool) -> None:
     """Verify the objects and histories of the repository NAME, or of all, as this host has them."""
     broken = []
     for one in [listed["name"] for listed in ask(settings, "list")] if name is None else [name]:
         found = ask_patiently(settings, "fsck", name=one)
-        for line in found["said"].splitlines():
-            click.echo(f"{one}: " * (name is None) + escape_bytes(line.encode()))
+        if as_json:
+            print_json({"name": one, "clean": found["clean"], "messages": found["said"].splitlines()})
+        else:
+            for line in found["said"].splitlines():
+                click.echo(f"{one}: " * (name is None) + escape_bytes(line.encode()))
         if not found["clean"]:
             broken.append(one)
     if broken:
         advice = "a malformed or missing object was pushed like that; for damage on a disk, run `aspen check`"
         raise Failure(f"git fsck has found errors in {', '.join(broken)}", advice=advice)
-    click.echo("clean")
+    if not as_json:
+        click.echo("clean")

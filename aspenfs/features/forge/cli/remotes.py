@@ -13,7 +13,7 @@ from urllib.parse import unquote
 import click
 
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import Failure, escape_bytes, failures, print_json
+from aspenfs.console.output import Failure, escape_bytes, failures, print_json, to_json
 from aspenfs.features.forge.cli.forge import (
     Age,
     ask,
@@ -58,6 +58,7 @@ Examples:
     help="With --gitea: record LOGIN as the local user NAME, not as gitea:LOGIN; several times.",
 )
 @click.option("--existing", is_flag=True, help="With --gitea: add to a repository that no such import made.")
+@json_option
 @click.pass_obj
 def import_(
     settings: GlobalOptions,
@@ -68,6 +69,7 @@ def import_(
     token_file: str | None,
     people: tuple[str, ...],
     existing: bool,
+    as_json: bool,
     **given: Any,
 ) -> None:
     """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
@@ -79,7 +81,16 @@ def import_(
         from aspenfs.features.forge.cli.gitea_import import command
 
         options = given_options(**given)
-        command.run(settings, source, name, options, token_file=token_file, people=people, existing=existing)
+        command.run(
+            settings,
+            source,
+            name,
+            options,
+            token_file=token_file,
+            people=people,
+            existing=existing,
+            as_json=as_json,
+        )
         return
     if token_file or people or existing:
         raise click.UsageError("--token-file, --user and --existing need --gitea")
@@ -106,9 +117,10 @@ def import_(
         with suppress(Failure):  # the first failure is the one to report
             ask_patiently(settings, "delete", name=name)
         raise
-    for note in (*_left_behind(listed), *copy_objects(path, source)):
-        click.echo(f"not imported: {note}", err=True)
-    click.echo(path)
+    report = [f"not imported: {note}" for note in (*_left_behind(listed), *copy_objects(path, source))]
+    for text in report:
+        click.echo(text, err=True)
+    click.echo(to_json({"name": name, "path": path, "report": report}) if as_json else path)
 
 
 def _left_behind(listed: bytes) -> Iterator[str]:

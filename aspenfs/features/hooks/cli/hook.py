@@ -10,7 +10,15 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlResponse
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, failures, local_time, print_json
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    Failure,
+    escape_bytes,
+    failures,
+    local_time,
+    print_json,
+    to_json,
+)
 from aspenfs.console.table import aligned, print_table
 from aspenfs.host import user_files
 from aspenfs.text import json_bytes
@@ -177,10 +185,15 @@ def _toml(value: object) -> str:
 
 @hook.command()
 @click.argument("name")
+@json_option
 @click.pass_obj
-def show(settings: GlobalOptions, name: str) -> None:
+def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     """Print the declaration of a hook."""
-    click.echo(_ask(settings, "get", name=name).result.encode(), nl=False)
+    text = _ask(settings, "get", name=name).result
+    if as_json:
+        print_json({"name": name, "declaration": text})
+    else:
+        click.echo(text.encode(), nl=False)
 
 
 @hook.command("list")
@@ -323,18 +336,22 @@ def _print_attempts(entries: Sequence[dict[str, Any]], empty: str, output: bool,
 
 @hook.command()
 @click.argument("name")
+@json_option
 @click.pass_obj
-def redrive(settings: GlobalOptions, name: str) -> None:
+def redrive(settings: GlobalOptions, name: str, as_json: bool) -> None:
     """Try the dead letters of a hook again."""
-    click.echo(f"dead letters due again: {_ask(settings, 'redrive', name=name).result}")
+    count = _ask(settings, "redrive", name=name).result
+    click.echo(to_json({"count": count}) if as_json else f"dead letters due again: {count}")
 
 
 @hook.command()
 @click.argument("name")
+@json_option
 @click.pass_obj
-def discard(settings: GlobalOptions, name: str) -> None:
+def discard(settings: GlobalOptions, name: str, as_json: bool) -> None:
     """Delete the dead letters of a hook."""
-    click.echo(f"dead letters deleted: {_ask(settings, 'discard', name=name).result}")
+    count = _ask(settings, "discard", name=name).result
+    click.echo(to_json({"count": count}) if as_json else f"dead letters deleted: {count}")
 
 
 @hook.group()

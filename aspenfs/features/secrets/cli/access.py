@@ -16,7 +16,7 @@ from aspenfs import errors
 from aspenfs.access.cli.requests import ask, unless_older
 from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.console.output import Failure, failures, print_json, to_json
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.completion import SecretPath
@@ -36,9 +36,15 @@ _VERBS: Final = {"read, list": "read", "create, read, update, patch, delete, lis
 @click.option(
     "--host", "hosts", multiple=True, metavar="NAME", help="Only on these hosts; * stands for any text."
 )
+@json_option
 @click.pass_obj
 def allow(
-    settings: GlobalOptions, user: str, paths: Sequence[str], writes: bool, hosts: Sequence[str]
+    settings: GlobalOptions,
+    user: str,
+    paths: Sequence[str],
+    writes: bool,
+    hosts: Sequence[str],
+    as_json: bool,
 ) -> None:
     """Let USER read the secrets at each PATH: those below it, if it ends with /.
 
@@ -47,7 +53,7 @@ def allow(
 
     Without --host, a new path holds only where all earlier grants of USER do. --host '*' is every host.
     """
-    _change_grants(settings, "allow", user, paths, writes, hosts)
+    _change_grants(settings, "allow", user, paths, writes, hosts, as_json)
 
 
 @click.command("disallow")
@@ -55,19 +61,31 @@ def allow(
 @click.argument("paths", nargs=-1, required=True, metavar="PATH...", type=SecretPath())
 @click.option("--write", "writes", is_flag=True, help="Only writing: USER can still read.")
 @click.option("--host", "hosts", multiple=True, metavar="NAME", help="Only on these hosts.")
+@json_option
 @click.pass_obj
 def disallow(
-    settings: GlobalOptions, user: str, paths: Sequence[str], writes: bool, hosts: Sequence[str]
+    settings: GlobalOptions,
+    user: str,
+    paths: Sequence[str],
+    writes: bool,
+    hosts: Sequence[str],
+    as_json: bool,
 ) -> None:
     """Take back what `aspen secrets allow` has given USER at each PATH, and print the grants that are left.
 
     Rights from other paths, groups and policies stay: `aspen access check` shows whether one applies.
     """
-    _change_grants(settings, "disallow", user, paths, writes, hosts)
+    _change_grants(settings, "disallow", user, paths, writes, hosts, as_json)
 
 
 def _change_grants(
-    settings: GlobalOptions, verb: str, user: str, paths: Sequence[str], writes: bool, hosts: Sequence[str]
+    settings: GlobalOptions,
+    verb: str,
+    user: str,
+    paths: Sequence[str],
+    writes: bool,
+    hosts: Sequence[str],
+    as_json: bool,
 ) -> None:
     name, kind, number = _numbers(user)
     data = {
@@ -83,6 +101,9 @@ def _change_grants(
         from aspenfs.access.cli import older_daemon
 
         rules = older_daemon.change_grants(settings, first, data)
+    if as_json:
+        print_json({kind: name, "rules": rules})
+        return
     lines, who = [], user if kind == "user" else f"{user}, as a primary group,"
     for rule in rules:
         where = "" if "*" in rule["hosts"] else f" on {', '.join(rule['hosts']) or 'no host'}"
@@ -235,19 +256,23 @@ def read_recipient(file: Path) -> str:
 
 @click.command("keygen")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-def keygen(file: Path) -> None:
+@json_option
+def keygen(file: Path, as_json: bool) -> None:
     """Print the recipient of the age identity in FILE, which is made if there is none."""
     with failures():
-        click.echo(_recipient(file))
+        recipient = _recipient(file)
+        click.echo(to_json({"recipient": recipient}) if as_json else recipient)
     warn_if_in_mount(file, "never use it for an opener, or for a file with an unseal_key")
 
 
 @opener.command("ls")
+@json_option
 @click.pass_obj
-def opener_ls(settings: GlobalOptions) -> None:
+def opener_ls(settings: GlobalOptions, as_json: bool) -> None:
     """List the openers."""
-    for name in ask(settings, "list", "sys/openers")["data"]["keys"]:
-        click.echo(name)
+    names = ask(settings, "list", "sys/openers")["data"]["keys"]
+    for line in [to_json(names)] if as_json else names:
+        click.echo(line)
 
 
 @opener.command("rm")
@@ -279,10 +304,15 @@ def policy_ls(settings: GlobalOptions, as_json: bool) -> None:
 
 @policy.command("show")
 @click.argument("name")
+@json_option
 @click.pass_obj
-def policy_show(settings: GlobalOptions, name: str) -> None:
+def policy_show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     """Print a policy, as it was written."""
-    click.echo(ask(settings, "read", f"sys/policies/acl/{name}")["data"]["policy"], nl=False, color=True)
+    found = ask(settings, "read", f"sys/policies/acl/{name}")["data"]
+    if as_json:
+        print_json(found)
+    else:
+        click.echo(found["policy"], nl=False, color=True)
 
 
 @policy.command("put")

@@ -16,6 +16,8 @@ from aspenfs.console.output import Failure, failures, print_bytes, print_json
 from aspenfs.host import strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
+_NAMES_A_SECRET = "KV version 2 has secrets at data/"  # in the refusal of a path such as secret/app
+
 
 def read_fields(words: Sequence[str]) -> dict[str, Any]:
     """Parses `NAME=VALUE` arguments into fields. A value of `-` reads standard input, and `@FILE` reads a
@@ -158,7 +160,15 @@ def write(
 @click.pass_obj
 def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
     """List what lies below PATH."""
-    keys = (ask(settings, "list", path)["data"] or {}).get("keys", [])
+    try:
+        keys = (ask(settings, "list", path)["data"] or {}).get("keys", [])
+    except Failure as failure:
+        if _NAMES_A_SECRET not in failure.message:
+            raise
+        from aspenfs.features.secrets.cli.kv import ls
+
+        click.get_current_context().forward(ls)
+        return
     if as_json:
         print_json(keys)
     else:
@@ -171,4 +181,9 @@ def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
 @click.pass_obj
 def delete(settings: GlobalOptions, path: str) -> None:
     """Delete PATH."""
-    ask(settings, "delete", path)
+    try:
+        ask(settings, "delete", path)
+    except Failure as failure:
+        if _NAMES_A_SECRET in failure.message:
+            failure.advice = f"`aspen secrets rm {path}` deletes the newest version of a secret"
+        raise

@@ -15,7 +15,7 @@ import click
 
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, print_json, to_json
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 
 _KV, _API, _ACCESS = (
@@ -168,14 +168,16 @@ def _next_share(given: int, needed: int) -> str | None:
 @click.option("--shares", default=5, show_default=True, help="How many new shares there are.")
 @click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
 @click.option("--undo", is_flag=True, help="After a rekey over HTTP whose answer was lost: go back.")
+@json_option
 @click.pass_obj
-def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool) -> None:
+def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool, as_json: bool) -> None:
     """Make new shares. It takes the former ones, which unseal no host afterwards. The root key stays.
 
     They are read as `aspen secrets unseal` reads them, and stay valid until the new ones are printed.
     """
     if undo:
         _undo_rekey(settings)
+        click.echo(to_json({"undone": True}) if as_json else "the former shares open the secrets again")
         return
     require_outside_mounts(sys.stdout)
     ask(settings, "delete", "sys/rekey/init")
@@ -188,7 +190,7 @@ def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool) -> N
             raise Failure(f"{status['required']} shares are needed; nothing was changed")
         status = ask(settings, "update", "sys/rekey/update", {"key": share, "nonce": status["nonce"]})["data"]
     try:
-        _print_shares(status["keys_base64"])
+        _print_shares(status["keys_base64"], as_json)
     except OSError as error:
         raise Failure(
             f"the new shares cannot be written: {error.strerror}",
@@ -218,13 +220,12 @@ def read_shares(needed: int) -> Sequence[str]:
 def _undo_rekey(settings: GlobalOptions) -> None:
     given = read_shares(ask(settings, "read", "sys/rekey/undo")["data"]["required"])
     ask(settings, "update", "sys/rekey/undo", {"keys": given})
-    click.echo("the former shares open the secrets again")
 
 
-def _print_shares(shares: Sequence[str]) -> None:
+def _print_shares(shares: Sequence[str], as_json: bool = False) -> None:
     """Prints key shares. If stdout is a file, syncs it to disk and warns if other users can read it."""
-    for number, share in enumerate(shares, 1):
-        click.echo(f"share {number}: {share}")
+    lines = [f"share {number}: {share}" for number, share in enumerate(shares, 1)]
+    click.echo(to_json({"keys_base64": shares}) if as_json else "\n".join(lines))
     with suppress(UnsupportedOperation):  # a stream without a descriptor
         if stat.S_ISREG(mode := os.fstat(sys.stdout.fileno()).st_mode):
             os.fsync(sys.stdout.fileno())

@@ -17,7 +17,7 @@ import msgpack
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient, ControlResponse
 from aspenfs.console.options import GlobalOptions
-from aspenfs.console.output import Failure, escape_bytes, failures
+from aspenfs.console.output import Failure, escape_bytes, failures, to_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.forge.cli.forge import LONG_S, path_of
 from aspenfs.features.forge.cli.git import run_git
@@ -57,6 +57,7 @@ def run(
     token_file: str | None,
     people: Sequence[str],
     existing: bool,
+    as_json: bool = False,
 ) -> None:
     """Imports the repository at `address`, and prints the result. `options` are those of `create`."""
     progress = ProgressReporter(quiet=False)
@@ -71,14 +72,15 @@ def run(
                 f"{source.address} gave an answer that Gitea does not give ({type(error).__name__})"
             ) from error
         finally:
-            for text in job.report():
-                click.echo(escape_bytes(text.encode(errors="replace")), err=True)
+            report = [escape_bytes(text.encode(errors="replace")) for text in job.report()]
+            for text in report:
+                click.echo(text, err=True)
     if job.comparison.missing:
         raise Failure(
             f"{name} lacks the parts that are named as missing",
             advice="keep the source; the same command continues",
         )
-    click.echo(job.path)
+    click.echo(to_json({"name": name, "path": job.path, "report": report}) if as_json else job.path)
 
 
 def _people(pairs: Sequence[str]) -> dict[str, str]:

@@ -1,0 +1,65 @@
+"""Serves what people guess on the command line: synonyms of commands, `help`, and mistyped names.
+
+`LazyGroup` applies all of it to each group below `aspen`, so a command declares none of it.
+"""
+
+import copy
+from collections.abc import Collection, Iterator
+from typing import Final
+
+import click
+
+# Where a group has two of a kind, the missing one means the first: `aspen secrets rm` can be undone.
+SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
+
+
+def aliases(names: Collection[str]) -> dict[str, str]:
+    """Maps each synonym that a group with these commands lacks to the command that it means."""
+    found: dict[str, str] = {}
+    for kind in SYNONYMS:
+        if present := [name for name in kind if name in names]:
+            found |= {name: present[0] for name in kind if name not in names}
+    return found
+
+
+def add_hidden_commands(group: click.Group) -> None:
+    """Adds the aliases and `help` to a group, and keeps them out of its help and completion."""
+    added = {alias: group.commands[name] for alias, name in aliases(group.commands).items()}
+    for name, command in (added | {"help": help_}).items():
+        if name not in group.commands:
+            group.commands[name] = copy.copy(command)
+            group.commands[name].hidden = True
+
+
+def commands_below(parent: click.Context) -> Iterator[click.Context]:
+    """Yields each visible command at any depth, a group before its commands. It imports them all."""
+    if isinstance(group := parent.command, click.Group):
+        for name in group.list_commands(parent):
+            if (command := group.get_command(parent, name)) and not command.hidden:
+                context = click.Context(command, parent, name)
+                yield context
+                yield from commands_below(context)
+
+
+def no_such_command(ctx: click.Context, name: str, names: Collection[str]) -> click.UsageError:
+    """Returns an error that suggests similar `names`, or else the subcommands that have this name."""
+    error = click.NoSuchCommand(name, possibilities=[*names, *aliases(names)], ctx=ctx)
+    if error.possibilities:
+        return error
+    meant = {name, *aliases([name])}
+    paths = [f"\n  {one.command_path}" for one in commands_below(ctx) if one.info_name in meant]
+    return click.UsageError(f"{error.message} Did you mean:{''.join(paths)}", ctx) if paths else error
+
+
+@click.command("help")
+@click.argument("words", nargs=-1, metavar="[COMMAND]...")
+@click.pass_context
+def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
+    """Show the help of COMMAND, as --help does."""
+    context = ctx.parent or ctx
+    for word in words:
+        if isinstance(context.command, click.Group):  # later words are the command's arguments
+            _, command, _ = context.command.resolve_command(context, [word])
+            assert command is not None
+            context = click.Context(command, context, word, **command.context_settings)
+    click.echo(context.get_help())
