@@ -142,6 +142,11 @@ class KeptMount:
             raise errors.InvalidArgument(f"option inotify: {obstacle}")
         if options.of_features.get("unseal") != running.of_features.get("unseal"):
             options.check_unseal_file()
-        for path in options.files(only_tls=True):
+        if running.client is None:
+            from aspenfs.daemon import start_files  # imported late: it loads trio
+
+            if cause := start_files.obstacle(self._directory.path):
+                raise errors.InvalidArgument(f"no new daemon could start, so the old one stays: {cause}")
+        for path in sorted({*options.files(only_tls=True)} - {*running.files(only_tls=True)}):
             if Path(os.path.realpath(path)).is_relative_to(options.mountpoint):
                 raise errors.InvalidArgument(f"{path} is inside the mount, where no starting daemon can read")

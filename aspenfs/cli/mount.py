@@ -299,7 +299,8 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
     except errors.Corrupt:
         return
     end = time.monotonic() + ADDRESS_S
-    for where in filter(None, (options.listen or (own and own.listen), options.http)):
+    http = options.http if _is_new(options, "http") else None  # otherwise the daemon retries it
+    for where in filter(None, (options.listen or (own and own.listen), http)):
         host = addresses.parse(where, listen=True).host
         while host and not _is_own_address(host) and time.monotonic() < end:
             readiness.sd_notify(f"STATUS=waiting until this host has the address {host}")
@@ -368,12 +369,24 @@ def _called_by_mount() -> bool:
         return False
 
 
+def _is_new(options: MountOptions, name: str) -> bool:
+    new = None if options.client else last_mount.new_options(options)
+    return new is None or name in new
+
+
+def _refuse_if_new(options: MountOptions, name: str, cause: str) -> None:
+    """Raises Refused for a faulty option, but only warns if the node has mounted with it before."""
+    if _is_new(options, name):
+        raise Refused(ExitCode.USAGE, cause)
+    readiness.print_warnings(cause)
+
+
 def _check_rights(options: MountOptions) -> None:
     """Raises Refused if a user other than root gives `dev`, `suid`, or an `allow_other` that fuse.conf does
     not permit, and for `inotify` without the rights that it needs.
     """
     if options.inotify and (obstacle := echo.obstacle()):
-        raise Refused(ExitCode.USAGE, f"option inotify: {obstacle}; -o noinotify mounts without it")
+        _refuse_if_new(options, "inotify", f"option inotify: {obstacle}; -o noinotify mounts without it")
     if os.geteuid() == 0:
         return
     if options.allow_other and not user_allow_other(Path(FUSE_CONFIGURATION)):
@@ -529,7 +542,7 @@ def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> M
     try:
         options.check_unseal_file()
     except errors.InvalidArgument as error:
-        raise Refused(ExitCode.USAGE, str(error)) from None
+        _refuse_if_new(options, "unseal", str(error))
     return options
 
 
@@ -668,7 +681,11 @@ def _start_daemon(
     environment.pop("NOTIFY_SOCKET", None)  # it is not this service's main process
     reader, writer = os.pipe()
     environment[readiness.READY_FD_VARIABLE] = str(writer)
-    log = logs.open_log(directory.log)
+    try:
+        log = logs.open_log(directory.log)
+    except OSError as error:
+        readiness.print_warnings(f"{directory.log}: {error.strerror}; the daemon logs there once it can")
+        log = os.open(os.devnull, os.O_WRONLY)
     child = subprocess.Popen(
         command,
         env=environment,

@@ -33,6 +33,7 @@ from aspenfs.daemon.status.health_checks import HealthChecks
 from aspenfs.events.core import cluster_events
 from aspenfs.host import identity, installed
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.listeners import Listeners
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.levels import CLUSTER_ACL
@@ -52,6 +53,7 @@ class ClusterParts:
         clock: SystemClock,
         incarnation: identity.Incarnation,
         has_network: bool | None = None,
+        listeners: Listeners | None = None,
     ) -> None:
         """`has_network` is that of the previous daemon, for a mount that is taken over."""
         self._store, self._chunks, self._clock = store, chunks, clock
@@ -65,7 +67,7 @@ class ClusterParts:
         # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
         self.has_network = settings is not None if has_network is None else has_network
         self.peering = PeerService(
-            path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings
+            path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings, listeners
         )
         self.upgrades = LevelUpgrader(store, self.members, self.peering.known_level)
         self.acl = ClusterAcl(

@@ -8,7 +8,9 @@ that error messages suggest repeat all options (`cli/mount_advice.py`).
 """
 
 import json
+from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from aspenfs import errors
@@ -62,6 +64,16 @@ def find(directory: StateDirectory) -> LastMount | None:
         return read(directory)
     except errors.Corrupt:
         return None
+
+
+def new_options(options: MountOptions, served: Collection[str] = ()) -> set[str] | None:
+    """Returns the names of the options that have not worked yet: neither the last mount nor the words in
+    `served` have them with this value. Returns None for a node that was never mounted.
+    """
+    last = find(StateDirectory(Path(options.state_dir)))
+    if last is None and not served:
+        return None
+    return {word.partition("=")[0] for word in {*options.words} - {*served, *(last.options if last else ())}}
 
 
 def write(directory: StateDirectory, mount: LastMount) -> None:

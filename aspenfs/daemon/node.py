@@ -30,7 +30,7 @@ from aspenfs.control.command import Call
 from aspenfs.control.command import Command as ControlCommand
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.control.server import ControlServer
-from aspenfs.daemon import last_mount
+from aspenfs.daemon import last_mount, start_reserve
 from aspenfs.daemon.cache_expiry import CacheExpiry
 from aspenfs.daemon.check.node import OnlineCheck
 from aspenfs.daemon.check.object_stores import ObjectsCheck
@@ -66,8 +66,10 @@ from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
 from aspenfs.host import descriptors, identity, installed, state_swap
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.echo import obstacle as inotify_obstacle
+from aspenfs.host.listeners import Listeners
 from aspenfs.host.paths import StateDirectory
-from aspenfs.host.periodic import TRANSIENT_ERRORS
+from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import START_CHECK_S
 from aspenfs.vfs.coherence import Coherence
@@ -80,6 +82,7 @@ log = logging.getLogger(__name__)
 
 _CHECK_INHERITED_S: Final = 0.05  # of the pause, to verify a state that was in use a moment ago
 _CATCH_UP_S: Final = 3.0  # for a majority after a handover; an election takes less
+_REFILL_S: Final = 30.0  # between two looks at the start reserve
 GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is not garbage
 
 
@@ -95,6 +98,7 @@ class Node:
         # What the kernel was told at the mount, and so holds for every successor.
         self._terms = terms = table("terms")
         self._facts = table("node")
+        self.listeners = Listeners(last_mount.new_options(options, self._facts.get("options", ())))
         descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
@@ -133,7 +137,16 @@ class Node:
         )
         chunk_sync.attach(chunks.replicator)
         self.cluster = cluster = ClusterParts(
-            options, directory.path, disk, store, chunks, peers, clock, incarnation, terms.get("has network")
+            options,
+            directory.path,
+            disk,
+            store,
+            chunks,
+            peers,
+            clock,
+            incarnation,
+            terms.get("has network"),
+            self.listeners,
         )
         self.chunks_control = ChunksControl(
             store,
@@ -241,6 +254,7 @@ class Node:
                 removed_since_ca=cluster.removed_since_ca,
                 users=mount_view(options),
                 writers=self._writers,
+                open_listener=self.listeners.open,
             ),
             filesystem,
         )
@@ -249,7 +263,10 @@ class Node:
         cluster.health_checks.add(
             self.losses.problems, self.chunks_control.problems, cluster.acl_problems, trees.problems
         )
-        status.figures.extend((trees.figures, chunks.objects.figures, self.front.figures))
+        cluster.health_checks.add(self.listeners.problems)
+        status.figures.extend(
+            (self.listeners.figures, trees.figures, chunks.objects.figures, self.front.figures)
+        )
         status.warnings.extend((trees.warnings, chunks.objects.warnings, self.front.warnings))
         status.warnings.append(lambda: cluster.roles.describe().warnings)
         assert filesystem.values is not None
@@ -267,7 +284,10 @@ class Node:
         store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
         self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
         self._inotify: Inotify | None = None
-        if options.inotify:
+        if options.inotify and (obstacle := inotify_obstacle()):
+            advice = "fix that and mount again, or clear the option with `aspen restart -o noinotify`"
+            status.warnings.append(lambda: [(f"the option inotify has no effect: {obstacle}", advice)])
+        elif options.inotify:
             self._inotify = Inotify(filesystem, store, self._writers, is_successor=self._is_kept)
             status.warnings.append(self._inotify.warnings)
         store.replaced.append(filesystem.fronts.report_gap)
@@ -318,18 +338,16 @@ class Node:
                 if options.subtree != "/":
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 if options.metrics is not None:
-                    await nursery.start(
-                        metrics_endpoint.serve,
-                        options.metrics,
-                        lambda: metrics_text({"metrics": self.status.metrics()}),
-                    )
+                    await self.listeners.open("metrics", partial(self._serve_metrics, nursery))
                 await self.front.start(
                     nursery,
                     str(self.directory.http_socket),
                     options.http,
                     options.http_cert,
                     options.http_key,
+                    self.listeners,
                 )
+                nursery.start_soon(self.listeners.run)
                 nursery.start_soon(self.cluster.acl.run)
                 nursery.start_soon(self.trees.run)
                 nursery.start_soon(self.chunks.collection.run)
@@ -379,6 +397,17 @@ class Node:
         if takeover is not None and stays:
             takeover.leave_files(self.filesystem.hand_over())
             takeover.handed_over()
+
+    async def _serve_metrics(self, nursery: trio.Nursery) -> None:
+        await nursery.start(
+            metrics_endpoint.serve,
+            self.options.metrics,
+            lambda: metrics_text({"metrics": self.status.metrics()}),
+        )
+
+    async def _refill_start_reserve(self) -> None:
+        if not self.store.space.is_full:  # deleting needs the space first
+            await trio.to_thread.run_sync(start_reserve.fill, self.directory.path)
 
     # --- takeover ---
 
@@ -503,7 +532,9 @@ class Node:
             log.exception("another node becomes the leader when this one is gone")
 
     def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks, echo: Echo) -> None:
+        self._facts["options"] = self.options.words  # a full disk may keep them out of mount.json
         progress.mounted()
+        nursery.start_soon(repeat, _REFILL_S, self._refill_start_reserve)
         self._is_kept = self.takeover is not None
         nursery.start_soon(self._announce, progress)
         if self._inotify is not None:
@@ -513,7 +544,9 @@ class Node:
         """Waits for the trees' startup work, and then reports readiness."""
         with self._announcing:
             warnings = await trio.to_thread.run_sync(self._remember)
+            await trio.to_thread.run_sync(start_reserve.fill, self.directory.path)
             warnings += [*await self.trees.ready(), *map(": ".join, self.cluster.acl_problems())]
+            warnings += map(": ".join, self.listeners.problems())
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
         if self._facts.pop("ended a backup", False):

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 import trio
 
 from aspenfs import errors
-from aspenfs.daemon import logs
+from aspenfs.daemon import logs, start_reserve
 from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.readiness import (
@@ -32,6 +32,7 @@ from aspenfs.daemon.readiness import (
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.daemon.takeover import NotBegun, Takeover
 from aspenfs.fuse import mounts
+from aspenfs.host.disk import FULL_ERRNOS
 from aspenfs.host.paths import StateDirectory, state_directory
 
 log = logging.getLogger(__name__)
@@ -111,6 +112,7 @@ def main() -> int:
         notify("STOPPING=1")
 
     os.umask(0o077)
+    start_reserve.release_if_needed(directory.path)
     try:
         if takeover is None or takeover.lock is None:
             lock = StateLock.acquire(directory, wait_s=ENDING_S)
@@ -126,6 +128,8 @@ def main() -> int:
         cause = _first_error(error)
         if not isinstance(cause, errors.AspenError | OSError):
             log.exception("the daemon ends because of a bug")
+        if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
+            cause = errors.NoSpace(f"{cause}: free some space or inodes on the disk of {directory.path}")
         log.error("%s", cause)
         code = EXIT_MOUNT  # systemd restarts it, which may help after any error
         if not reported:

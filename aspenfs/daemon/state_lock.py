@@ -63,12 +63,7 @@ class StateLock:
     @classmethod
     def inherit(cls, directory: StateDirectory, descriptor: int) -> Self:
         """Goes on with the lock that a keeper holds, and writes `daemon.pid`."""
-        try:
-            _write_pid(directory)
-        except OSError:  # a full disk: the file's block is reused
-            with suppress(OSError), directory.pid.open("r+", encoding="ascii") as file:
-                file.write(f"{os.getpid()}\n")
-                file.truncate()
+        _write_pid(directory)
         return cls(directory, descriptor)
 
     def fileno(self) -> int:
@@ -78,7 +73,8 @@ class StateLock:
         """Writes the number of the served FUSE connection into the lock file, or clears it for None."""
         os.ftruncate(self._descriptor, 0)
         if connection is not None:
-            os.pwrite(self._descriptor, b"%d\n" % connection, 0)
+            with suppress(OSError):  # on a full disk; a second daemon then only waits longer for its refusal
+                os.pwrite(self._descriptor, b"%d\n" % connection, 0)
 
     def release(self) -> None:
         """Removes `daemon.pid` and releases the lock. A second call does nothing."""
@@ -176,7 +172,14 @@ def is_dying(pid: int) -> bool:
 
 
 def _write_pid(directory: StateDirectory) -> None:
-    """Writes `daemon.pid` atomically, by renaming a temporary file."""
+    """Writes `daemon.pid` atomically, by renaming a temporary file. A full disk may leave none."""
     fresh = directory.pid.with_name("daemon.pid.new")
-    fresh.write_text(f"{os.getpid()}\n", encoding="ascii")
-    fresh.replace(directory.pid)
+    try:
+        fresh.write_text(f"{os.getpid()}\n", encoding="ascii")
+        fresh.replace(directory.pid)
+    except OSError:  # the old file's block is reused
+        with suppress(OSError):
+            fresh.unlink(missing_ok=True)
+        with suppress(OSError), directory.pid.open("r+", encoding="ascii") as file:
+            file.write(f"{os.getpid()}\n")
+            file.truncate()

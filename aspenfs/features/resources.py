@@ -72,6 +72,10 @@ class Resources:
     removed_since_ca: Callable[[], Sequence[str]] = tuple  # former members that may have the CA's key
     options: Mapping[str, Any] = field(default_factory=dict)  # the values of `Feature.options`, by name
     writers: Writers | None = None
+    # `Listeners.open`, for `Feature.begin`: it takes an option's name, and retries an address that fails.
+    open_listener: Callable[[str, Callable[[], Awaitable[object]]], Awaitable[object]] = lambda _, once: (
+        once()
+    )
 
     def with_released_options(self) -> "Resources":
         """Returns a copy in which the four fields of release 0.3.0 have the values of `options`."""

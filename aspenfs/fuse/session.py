@@ -10,7 +10,7 @@ import pyfuse3
 import trio
 
 from aspenfs import errors
-from aspenfs.fuse import expiry, loop, mounts, tap
+from aspenfs.fuse import expiry, loop, mount_failure, mounts, tap
 from aspenfs.fuse.interrupts import Interrupts
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
@@ -29,7 +29,7 @@ READ_AHEAD_KIB: Final = 1024  # one READ per MiB instead of eight (reference mea
 
 
 class MountFailed(errors.AspenError):
-    """libfuse could not mount. Its own message is on stderr."""
+    """libfuse could not mount."""
 
     errno = 5
 
@@ -65,10 +65,12 @@ async def serve(
     hooked = loop.install(spin_us=spin_us, no_spin=no_spin)
     tap.reset()
     inherited = keeping if keeping is not None and keeping.slots.device is not None else None
+    target = f"/dev/fd/{inherited.slots.device}" if inherited else mountpoint
     try:
-        pyfuse3.init(operations, f"/dev/fd/{inherited.slots.device}" if inherited else mountpoint, options)
+        pyfuse3.init(operations, target, options)
     except RuntimeError as error:
-        raise MountFailed(f"cannot mount at {mountpoint}: {error}") from error
+        if cause := mount_failure.retry(lambda: pyfuse3.init(operations, target, options)):
+            raise MountFailed(f"cannot mount at {mountpoint}: {cause}") from error
     mount = mounts.find_mount(mountpoint)
     connection = inherited.connection if inherited else None if mount is None else mount.minor
     try:

@@ -12,6 +12,7 @@ import errno
 import os
 from typing import Final
 
+FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT
 _ZEROS: Final = bytes(1 << 20)
 
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
-from aspenfs.host.disk import sync_directory
+from aspenfs.host.disk import FULL_ERRNOS, sync_directory
 from aspenfs.limits import PEER_PREVIOUS_NONCES_MAX
 from aspenfs.seams import Entropy
 
@@ -224,8 +224,25 @@ def begin_incarnation(directory: Path, entropy: Entropy) -> Incarnation:
     )
     nonces = [nonce.to_bytes(NONCE_BYTES).hex() for nonce in (*previous, started.nonce)]
     fields = {"format": FORMAT, "incarnation": number, "marks": nonces}
-    write_file(directory / INCARNATION_FILE, json.dumps(fields).encode() + b"\n")
+    path, data = directory / INCARNATION_FILE, json.dumps(fields).encode() + b"\n"
+    try:
+        write_file(path, data)
+    except OSError as error:
+        if error.errno not in FULL_ERRNOS or number == 1:
+            raise
+        _overwrite_json(path, data)
     return started
+
+
+def _overwrite_json(path: Path, data: bytes) -> None:
+    """Replaces a JSON file durably within the block that it has. The old text is first padded with spaces,
+    because a file's size and its content reach the disk separately.
+    """
+    with path.open("r+b", buffering=0) as file:
+        old = file.read()
+        for text in (old, data):
+            os.pwrite(file.fileno(), text.ljust(max(len(old), len(data))), 0)
+            os.fsync(file)
 
 
 # --- files ---

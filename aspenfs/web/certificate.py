@@ -7,7 +7,7 @@ import logging
 import os
 import ssl
 from pathlib import Path
-from typing import Final, cast
+from typing import Final, Self, cast
 
 import trio
 
@@ -32,6 +32,11 @@ class ReloadingCertificate:
         self.context, self._pems = self._load()
         self._requesting: tuple[ssl.SSLContext, ssl.SSLContext] | None = None  # `context`, and its sibling
         self._building = trio.Lock()
+
+    @classmethod
+    async def load(cls, certificate: str, key: str) -> Self:
+        """Constructs it in a thread, since the files' disk may hang."""
+        return await trio.to_thread.run_sync(cls, certificate, key, abandon_on_cancel=True)
 
     async def requesting_context(self) -> ssl.SSLContext:
         """Returns a context like `context` that also requests a certificate from the client."""

@@ -12,6 +12,7 @@ import socket
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -21,6 +22,7 @@ from aspenfs.control import server as control
 from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.errors import Busy
 from aspenfs.host import descriptors
+from aspenfs.host.listeners import Listeners
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpPeer
@@ -56,26 +58,35 @@ class HttpServer:
         self._addresses: list[ConnectionLimiter] = []
         self._worker: Worker | None = None
         self._loading = trio.Lock()
+        self.certificate: ReloadingCertificate | None = None  # once `start` serves with it
 
     async def start(
-        self, nursery: trio.Nursery, path: str, where: str | None, certificate: str | None, key: str | None
+        self,
+        nursery: trio.Nursery,
+        path: str,
+        where: str | None,
+        certificate: str | None,
+        key: str | None,
+        listeners: Listeners | None = None,
     ) -> None:
         """Starts serving on the unix socket `path` and, if given, on the TCP address `where`.
 
         `certificate` and `key` are the PEM files for TLS. Raises InvalidArgument if they cannot be loaded,
-        and Busy if an address is in use.
+        and Busy if an address is in use, unless `listeners` retries it.
         """
+
+        async def listen() -> None:
+            files = await ReloadingCertificate.load(certificate, key) if certificate and key else None
+            await nursery.start(self.serve_tcp, where, files)
+            self.certificate = files
+
+        listeners = listeners or Listeners()
         if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
-            await nursery.start(self.serve_unix, path)
+            await listeners.open("http.sock", partial(nursery.start, self.serve_unix, path))
         else:  # one byte too long, although ctl.sock fits
             log.warning("http: there is no %s, for its path is too long", path)
         if where is not None:
-            files = (
-                ReloadingCertificate(certificate, key)
-                if certificate is not None and key is not None
-                else None
-            )
-            await nursery.start(self.serve_tcp, where, files)
+            await listeners.open("http", listen)
 
     async def serve_unix(self, path: str, *, task_status: Any = _STARTED) -> None:
         """Serves root and the daemon's own user on a unix socket, until cancelled. Raises the same errors as

@@ -7,7 +7,7 @@ folder), the members (`manager.py`), the addresses to listen on (`cluster/peers/
 import functools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,7 @@ from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.identity import Incarnation
+from aspenfs.host.listeners import Listeners
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
 
@@ -127,6 +128,7 @@ class PeerService:
         clock: Clock,
         entropy: Entropy,
         settings: PeerSettings | None,
+        listeners: Listeners | None = None,
     ) -> None:
         """With `settings` None the node has no network until `begin`. Raises Corrupt for a bad
         `contacts.json`.
@@ -136,7 +138,7 @@ class PeerService:
         self.settings: PeerSettings | None = None
         self.network: PeerNetwork | None = None
         self.certificates: CertificateManager | None = None
-        self._wanted = settings
+        self._wanted, self._listeners = settings, listeners or Listeners()
         self._known = contacts.read(directory)
         self._nursery: trio.Nursery | None = None
         self._beginning = trio.Lock()
@@ -148,7 +150,7 @@ class PeerService:
         store.level_changed.append(self._level_changed)
 
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs until cancelled. Reports `started` once this node listens, or at once if it has no network.
+        """Runs until cancelled. Reports `started` after the first attempt to listen, if there is a network.
 
         Raises IdentityLost or Corrupt if the certificate does not fit the rest of the state directory.
         """
@@ -192,7 +194,14 @@ class PeerService:
         network.clients = self._clients
         network.set_members(self._table())
         network.set_level(self._store.level)
-        await self._nursery.start(network.run, settings.listeners)
+        unopened: Sequence[str] = ()
+        try:
+            await self._nursery.start(network.run, settings.listeners)
+        except errors.AspenError:
+            if self._wanted is None or self._listeners.is_new("listen"):
+                raise
+            unopened = settings.listeners
+            await self._nursery.start(network.run, ())
         self._peers.attach(network)
         consensus.connect(network)
         consensus.configuration_changed.append(lambda _: certificates.stir())
@@ -201,8 +210,17 @@ class PeerService:
         self._nursery.start_soon(certificates.run)
         self._nursery.start_soon(self._lags.run, network)
         self._nursery.start_soon(self._follow_addresses, network, made)
+        for where in unopened:
+            await self._listeners.open(
+                "listen", functools.partial(self._nursery.start, network.listen, where)
+            )
         if self._store.alone:
-            await self._introduce(made)
+            try:
+                await self._introduce(made)
+            except errors.NoSpace:  # a new release or address changes the row
+                if self._store.node_id not in self._members.table():
+                    raise
+                self._nursery.start_soon(self._introduce_with_retries, made)
             await certificates.establish()
         else:
             self._nursery.start_soon(self._introduce_with_retries, made)

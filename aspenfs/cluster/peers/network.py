@@ -355,13 +355,22 @@ class PeerNetwork:
                 self._nursery = nursery
                 for link in self._links.values():
                     nursery.start_soon(link.run)
-                nursery.start_soon(self._server.serve, listeners)
+                if listeners:
+                    nursery.start_soon(self._server.serve, listeners)
                 nursery.start_soon(self._report_losses)
                 task_status.started()
         finally:
             self._nursery, self.ports = None, []
             for listener in listeners:
                 listener.socket.close()
+
+    async def listen(
+        self, where: str, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serves one more address beside those of `run`, until cancelled. Raises as `run` does."""
+        listeners = await open_listeners([addresses.parse(where, listen=True)], self.credentials.directory)
+        task_status.started()
+        await self._server.serve(listeners)
 
     def _report_lost(self, peer: int) -> None:
         self._lost[peer] = None

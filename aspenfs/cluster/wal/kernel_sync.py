@@ -47,6 +47,8 @@ class KernelSync:
         `directory`.
         """
         try:
+            if not hasattr(linux_aio, "Context"):  # it is None if caio's own trial has failed
+                raise OSError("io_setup(2) is refused, or fs.aio-max-nr is used up")
             made = cls(linux_aio.Context(max_requests=_FILES_MAX))
             os.set_inheritable(made._context.fileno, False)
             made._try(directory)

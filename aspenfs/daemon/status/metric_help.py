@@ -7,6 +7,7 @@ HELP: Final = {
     "build_info": "Always 1; the label names the release.",
     "problems": "Problems in aspen status. With any, the node is not healthy.",
     "warnings": "Warnings in aspen status.",
+    "listeners_down": "Addresses that this node cannot listen on, and keeps retrying.",
     "disk_bytes": "Size of the file system that holds the state directory.",
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
     "peak_memory_bytes": "Largest resident memory of the daemon since its start.",

@@ -54,7 +54,7 @@ def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping
 
 async def _begin(resources: Resources, supervisor: EtcdSupervisor | None) -> None:
     if supervisor is not None:
-        await supervisor.listen()
+        await resources.open_listener("etcd", supervisor.listen)
 
 
 async def _run(resources: Resources, supervisor: EtcdSupervisor | None) -> None:

@@ -437,3 +437,8 @@ def test_a_sync_by_the_kernel_leaves_a_mark_of_how_far_the_log_is_durable(tmp_pa
         store.close()
 
     trio.run(main)
+
+
+def test_a_host_that_refuses_aio_gets_the_thread(tmp_path, monkeypatch):
+    monkeypatch.setattr("aspenfs.cluster.wal.kernel_sync.linux_aio", None)  # as caio's import leaves it
+    assert KernelSync.open(tmp_path) is None

@@ -25,6 +25,7 @@ from aspenfs.state_machine.store import Store
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0  # between two looks at the file after a failure
+_HANG_S: Final = 10.0  # for which the mount command waits for the file's disk
 _PAUSE_S: Final = 0.1  # after a read that found no majority
 _NO_MAJORITY: Final = f"no majority of the voters has answered in {UNSEAL_MAJORITY_S} s"
 
@@ -52,7 +53,9 @@ class AutoUnseal:
             await self._wait_for_majority()
         tried: object = None
         while not seal.is_open:
-            inputs = self._inputs()
+            inputs = await self._inputs()
+            if self._seal.is_open:  # meanwhile
+                break
             # Shares that somebody is entering must not be mixed with the key of a file.
             if inputs != tried and not seal.keys.progress and (tried is None or self._has_secrets()):
                 tried = inputs if await self._try() else None
@@ -137,14 +140,24 @@ class AutoUnseal:
             return self._seal.config is not None
         return False
 
-    def _inputs(self) -> object:
+    async def _inputs(self) -> object:
         """Returns the seal configuration and the file's identity. A failed attempt is repeated when these
         change.
         """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._report_hang)
+            # In a thread: its disk may hang, and release 0.3.0 accepted a file that this daemon serves.
+            file = await trio.to_thread.run_sync(self._file_identity, abandon_on_cancel=True)
+            nursery.cancel_scope.cancel()
         config = None
         with suppress(errors.Corrupt, errors.Diverged):
             config = self._seal.config
-        return config, self._file_identity()
+        return config, file
+
+    async def _report_hang(self) -> None:
+        await trio.sleep(_HANG_S)
+        self._seal.file_failure = self._seal.file_failure or "its file system does not answer"
+        self._settled.set()
 
     def _file_identity(self) -> object:
         with suppress(OSError):

@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 DESCRIPTOR: Final = "secrets"  # its name for the keeper, in all releases
 _MAJORITY_S: Final = 1.0  # of the pause; the successor has waited for a majority already
+_FILE_S: Final = 1.0  # likewise, for the file system of the unseal file
 _SEALED: Final = (
     "the secrets are sealed, since their keys have ended with the previous daemon: run `aspen secrets unseal`"
 )
@@ -56,9 +57,12 @@ async def take_over(core: AccessCore, succession: Succession, unseal_file: str |
             with _attempt(core, "sys/takeover"):
                 await seal.unseal_by_handover(Descriptor(descriptor))
         if seal.was_open and not seal.is_open and unseal_file is not None:
-            with suppress(errors.AspenError):  # `AutoUnseal` tries again, and reports it
+            with suppress(errors.AspenError, OSError):  # `AutoUnseal` tries again, and reports it
                 with trio.move_on_after(_MAJORITY_S) as waiting:
                     await core.store.barrier()  # an opener may have been removed
+                    # The key process would wait for ever for a file on a hung disk, or on this paused mount.
+                    waiting.deadline += _FILE_S
+                    await trio.to_thread.run_sync(os.statvfs, unseal_file, abandon_on_cancel=True)
                 if not waiting.cancelled_caught and seal.config is not None:
                     await seal.unseal_by_file(unseal_file)
     finally:

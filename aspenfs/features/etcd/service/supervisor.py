@@ -1,6 +1,6 @@
 """Holds the address of `-o etcd=` in the daemon, and keeps the server's process running.
 
-The daemon owns the listening socket. So an address that is taken fails the mount, and clients wait in the
+The daemon owns the listening socket. So an address that is taken shows at once, and clients wait in the
 socket's queue while the process starts.
 """
 
@@ -34,11 +34,12 @@ class EtcdSupervisor:
         self._where, self._control_socket = where, StateDirectory(directory).control_socket
         self._tls = tls
         self._failure = ""  # why no process runs
+        self._listening = trio.Event()
 
     async def listen(self) -> None:
         """Binds the address. Raises Busy if that fails, and InvalidArgument for a bad certificate."""
         if self._tls:
-            ReloadingCertificate(*self._tls)
+            await ReloadingCertificate.load(*self._tls)
         host, port = addresses.parse_tcp(self._where, listen=True)[:2]
         both = not host and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
@@ -48,6 +49,7 @@ class EtcdSupervisor:
                 self._listener = socket.create_server(
                     (host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=both
                 )
+                self._listening.set()
                 return
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or trio.current_time() > deadline:
@@ -57,6 +59,7 @@ class EtcdSupervisor:
     async def run(self) -> None:
         """Starts the process whenever it has ended. When cancelled, kills it and gives up the address."""
         pause_s = _PAUSE_S_MIN
+        await self._listening.wait()
         with self._listener:
             while True:
                 began = trio.current_time()

@@ -6,6 +6,7 @@ import logging
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -49,8 +50,11 @@ class GitHost:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(mode=0o700, exist_ok=True)  # the git of a killed daemon may still write there
+        directory.mkdir(mode=0o700, exist_ok=True)  # it is kept, since a full disk could not make it again
+        for path in directory.iterdir():
+            shutil.rmtree(path, ignore_errors=True)  # the git of a killed daemon may still write there
+            with suppress(OSError):
+                path.unlink()
         self.git = RepositoryCache(directory)
         self.page_git = PageGit(self.git, 4, "pages")
         self.tracker_answers = ConcurrencyLimit(16, "commands that read issues and patches")  # in memory

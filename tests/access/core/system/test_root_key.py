@@ -321,7 +321,8 @@ def test_a_member_that_was_cut_off_seals_itself_and_its_opener_unseals_it(tmp_pa
             await follow_root_key(with_file.core, file)
         assert not with_file.core.seal.is_open
 
-    trio.run(main, clock=MockClock(autojump_threshold=0))
+    with patch("trio.to_thread.run_sync", side_effect=lambda work, **_: work()):  # virtual time cannot wait
+        trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
 def test_each_member_reports_an_unseal_file_that_the_replacement_has_ended(tmp_path):

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -50,7 +51,8 @@ class Host:
 @pytest.fixture
 def run(tmp_path: Path) -> Callable[[Callable[[Host, trio.Nursery], Awaitable[None]]], None]:
     async def main(case):
-        with trio.fail_after(1000):
+        # Virtual time cannot wait for a thread.
+        with trio.fail_after(1000), patch("trio.to_thread.run_sync", side_effect=lambda work, **_: work()):
             async with trio.open_nursery() as nursery:
                 await case(Host(tmp_path / "key"), nursery)
                 nursery.cancel_scope.cancel()
@@ -101,5 +103,15 @@ def test_without_secrets_the_advice_is_to_make_them_once_a_majority_answers(run)
         assert "start the other nodes" in await host.unseal.ready()
         await trio.sleep(100)
         assert "aspen secrets init" in host.unseal.problem().advice
+
+    run(case)
+
+
+def test_a_file_on_a_disk_that_hangs_does_not_hold_the_mount_up(run):
+    async def case(host, nursery):
+        await host.make_secrets()
+        with patch("trio.to_thread.run_sync", lambda *_, **__: trio.Event().wait()):
+            nursery.start_soon(host.unseal.run)
+            assert "does not answer" in await host.unseal.ready()
 
     run(case)
