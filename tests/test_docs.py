@@ -1,4 +1,4 @@
-"""The documentation: lines of one width, links and names that exist, decisions with a status."""
+"""The documentation: lines of one width, and links, names and decisions that exist."""
 
 import re
 from collections import defaultdict
@@ -51,11 +51,11 @@ def test_links_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
-@pytest.mark.parametrize(
-    "page", sorted((ROOT / "docs/dev/adr").glob("[0-9]*.md")), ids=lambda page: page.stem
-)
-def test_each_decision_has_a_status(page: Path) -> None:
-    assert re.search(r"^Status: \w+", page.read_text(encoding="utf-8"), re.MULTILINE)
+def test_decisions_and_design_pages_that_the_code_cites_exist() -> None:
+    code = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "aspenfs").rglob("*.py"))
+    decisions = re.findall(r"^## (\d+)\. ", prose(ROOT / "docs/dev/decisions.md"), re.MULTILINE)
+    assert set() < set(re.findall(r"\bADR\s+0*(\d+)", code)) <= set(decisions)
+    assert not [page for page in re.findall(r"docs/dev/[\w/-]+\.md", code) if not (ROOT / page).exists()]
 
 
 def test_pages_that_the_code_names_exist() -> None:

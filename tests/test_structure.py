@@ -7,7 +7,6 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
-import pytest
 
 ROOT = Path(__file__).parents[1]
 
@@ -24,9 +23,8 @@ def functions_of(path: str) -> set[str]:
     }
 
 
-@pytest.mark.parametrize("tour", ["architecture.md", "design/write-path.md"])
-def test_tours_name_functions_that_exist(tour: str) -> None:
-    page = (ROOT / "docs/dev" / tour).read_text(encoding="utf-8")
+def test_the_architecture_names_functions_that_exist() -> None:
+    page = (ROOT / "docs/dev/architecture.md").read_text(encoding="utf-8")
     named = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", page)
     assert len(named) == page.count(".py`") > 0
     assert not [(name, path) for name, path in named if name not in functions_of(path)]

@@ -3,6 +3,11 @@
 The rows come first, and go into a temporary database. From them, `_Copy` makes all names and notes where each
 chunk belongs; the chunks are written there as they pass. Attributes come last, and then the copy gets its
 name. `entries.py` reads the rows.
+
+A name must be a single component other than `.` and `..`, and is created exclusively, in a directory that
+this copy has made. So no write follows a link of the backup. Memory grows only with the number of files that
+have several names, and with the refs, packs and loose objects of one repository. `--list` ends at the first
+chunk.
 """
 
 import errno

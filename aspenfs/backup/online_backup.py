@@ -6,6 +6,14 @@ time limit: each is protected from garbage collection from the opening of the re
 read. They are sent in digest order, so one digest marks which are still needed.
 
 The byte format is in `format.py`; `cli/backup.py` writes the file.
+
+The control socket offers it as one method:
+
+    backup
+        params  stale, skip_damaged, keep_ms
+        items   {data, rows, rows_total, blobs, blobs_total}: the next bytes of the file, and the progress
+        result  {index, cluster, rows, row_bytes, state_digest, blobs, blob_bytes, lost}; errors Busy,
+                NoQuorum, Overloaded, Unavailable
 """
 
 import tempfile

@@ -2,6 +2,24 @@
 
 A move only changes the target in the settings. The leader does the work (`chunks/objects/`), so it continues
 without the client. No answer contains a key or a credential.
+
+    chunks.status
+        items   nil every second, as all `chunks.*`
+        result  the fields of `aspen chunks status --json`, without problems
+    chunks.move, chunks.login, chunks.relocate
+        params  url, endpoint, region, login: AWS variables by name; force
+        result  nil; the URL; the old address. Errors BucketRefused, BucketUnavailable, BucketFull, NotFound,
+                UpgradeNeeded
+    chunks.abandon
+        params  url of a former store that fails
+        result  nil. Errors NotFound, InvalidArgument
+    chunks.set, chunks.logout
+        params  for the first, any of upload, cache_bytes, keep_until_ns (only 0)
+        result  nil
+    chunks.check
+        params  quick, cluster
+        items   findings, as `check`
+        result  {objects}; empty without an object store
 """
 
 import logging

@@ -3,8 +3,9 @@
     python -I -m aspenfs.cli.git_shell SOCKET UID KEY    as AuthorizedKeysCommand: prints the line for KEY
     python -I -m aspenfs.cli.git_shell SOCKET UID        as ForceCommand
 
-UID runs the daemon. The daemon decides everything (docs/dev/design/forge-ssh.md). A login starts this program
-three times, so it imports only built-in modules. Hosts have its name and arguments in their sshd_config.
+UID runs the daemon. The daemon decides everything (`features/forge/service/ssh_socket.py`). A login starts
+this program three times, so it imports only built-in modules. Hosts have its name and arguments in their
+sshd_config.
 """
 
 import _socket

@@ -2,7 +2,7 @@
 runs.
 
 `status_diagnosis.py` explains why no daemon responds, and `status_damage.py` scans a stopped node. The
-daemon's response is described in `docs/dev/design/control-socket.md`.
+daemon's response is described in `daemon/status/document.py`.
 """
 
 import os

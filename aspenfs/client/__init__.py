@@ -3,6 +3,8 @@
 The names in `__all__` are public and stay compatible. The modules are internal: the `aspen` command shares
 them with `Client`. None imports click or trio. Each name is imported at its first use, because every start of
 `aspen` imports this package.
+
+The commands use the lower modules directly, because they report outages and keep their released errors.
 """
 
 import importlib

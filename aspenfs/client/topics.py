@@ -1,6 +1,6 @@
 """Publishes to a topic, reads it, and receives from it as a member of a group, with retries.
 
-Messages have their wire form (docs/dev/design/topics.md). `Topic` in `api.py` is the public face.
+Messages have their wire form (`features/topics/service/rpc.py`). `Topic` in `api.py` is the public face.
 """
 
 import os

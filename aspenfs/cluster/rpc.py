@@ -2,6 +2,40 @@
 
 Belongs here: checking parameters and building results. Not here: connections and access
 (`control/server.py`), managing members (`members/manager.py`), printing.
+
+    ticket.create
+        params  ttl_s; seed: 20 or more random bytes, with which a repetition gets the same ticket; listen,
+                advertise: of a node without a network, "" and [] to choose them
+        result  {ticket, id, expires_ns, began: it listens only now, listen, advertise}
+    ticket.list
+        items   {id, created_ns, expires_ns, state: open|used|expired, node: that used it, or 0}
+        result  {count}
+    ticket.revoke
+        params  ticket: its id, the beginning of it, or the ticket
+        result  {id}; error NotFound
+    member.list
+        params  removed: include removed ones
+        result  {members: [{id, name, role, state, lag, topology, addresses, since_ns, cause, code, refused,
+                release}]}
+    member.change
+        params  act: promote|demote|remove, member: id or name
+        result  {node, name, role}
+    member.find
+        params  addresses: where members may be, for 60 s
+        result  {found, missing: names}; when none is missing, after 10 s at the latest
+    leader.transfer
+        params  member: id or name, or "" for the voter that lags least
+        result  {node, name}
+    ca.rotate, ca.overlap
+        params  none; overlap_s
+        items   a line of text about the progress
+        result  {expires_ns: of this node's certificate}
+
+Requests about tickets, members, leadership and the CA can go to any node, which forwards them to the leader
+if necessary; `ca.rotate` needs a voter. In `member.list`, `role` is leader, voter, learner or none. `state`
+is here (the answering node), connected, unreachable (with `since_ns` and `cause`) or removed. `lag` is the
+number of entries behind the leader, nil if unknown. If one of the two nodes refuses the other, `code` is the
+reason and `refused` the refused node.
 """
 
 import hashlib

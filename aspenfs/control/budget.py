@@ -1,7 +1,18 @@
 """The node's budget for answers that control clients have not read yet.
 
 Belongs here: the sum over all connections, waiting for it to fall, and disconnecting clients that keep it
-high. Not here: what one connection counts (`outbox.py`). See docs/dev/design/control-socket.md.
+high. Not here: what one connection counts (`outbox.py`).
+
+The effect depends on how much is unread:
+
+- Any amount: `kv.range` and watches read a page only when their connection has room for it.
+- More than 8 MiB: a connection with unread answers starts no further request.
+- More than 32 MiB: clients that have read nothing for 2 s are disconnected until such clients hold 16 MiB at
+  most; those that have read least go first. Requests wait meanwhile, unless one connection alone causes the
+  excess.
+
+`status` and the grant, keepalive and revocation of leases never wait for the budget. Requests that are
+already running can exceed it for a moment.
 """
 
 import logging

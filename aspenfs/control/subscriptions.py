@@ -2,8 +2,7 @@
 
 The subscriptions of one connection that have the same selection and position form a *group*, which one task
 serves. Groups share the packed items. A group holds only its position until its connection has room, so a
-client that does not read costs one page. Not here: what an item contains. See
-docs/dev/design/control-socket.md.
+client that does not read costs one page. Not here: what an item contains.
 """
 
 from collections import OrderedDict

@@ -1,6 +1,16 @@
 """The task behind `-o inotify`: collects changes, finds the watches, and has their events raised.
 
-Changes are only listed until a search has found a watch. docs/dev/design/inotify.md has the design.
+Changes are only listed until a search has found a watch.
+
+Linux raises inotify events only in system calls, and does not tell a FUSE daemon about watches. So with
+`-o inotify` a child of the daemon, the *echo process*, repeats each change on the mount, and the daemon
+answers those calls without changing anything.
+
+The ledger has the state of watched names whose events were raised, and the files that still need a
+CLOSE_WRITE. A successor announces the events with which it catches up, and then compares all watched inodes
+with the ledger. The same comparison follows a state transfer, a failed round, and over 20,000 events or 64
+MiB in one round. A watch that no search had found before has nothing to compare with: all its files get
+MODIFY, and its directory ATTRIB.
 """
 
 import errno

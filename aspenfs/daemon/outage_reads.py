@@ -2,7 +2,7 @@
 
 One task keeps passing barriers. An outage begins when one of them gets no answer, and ends when one passes.
 The duration counts from the start of the last barrier that passed, so it bounds the age of the copy. That
-time is in the ledger, and a successor goes on with it (docs/dev/design/coherence.md).
+time is in the ledger, and a successor goes on with it.
 
 Only `Coherence` asks this module. The store's own barrier never passes without a majority.
 """

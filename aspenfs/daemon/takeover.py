@@ -1,4 +1,47 @@
-"""The daemon's side of its keeper: what it inherits from the previous daemon, and leaves to the next."""
+"""The daemon's side of its keeper: what it inherits from the previous daemon, and leaves to the next.
+
+A takeover has these steps:
+
+1. The first daemon mounts, and gives the keeper its descriptors. They share the flock(2) on the state
+   directory, so nothing can restore or mount the state between two daemons.
+2. For a restart, the keeper starts the successor first. Only when that has loaded its modules does the daemon
+   *hand over*: it stops reading, finishes the requests in hand, commits, moves its session to a lease of two
+   minutes, gives up delegations and leadership, and exits without unmounting. It leaves waiting locks in
+   their slots, and after half a second also reads, fallocate, copies and the syncs of `files/`, which may
+   wait for an object store. Writes stop waiting for room in that store's cache. The same calls of clients are
+   cancelled, and the clients repeat them.
+3. The keeper learns of a daemon's end by the end of its socket. All threads that share its descriptors are
+   gone then.
+4. The successor opens the state. In a cluster it waits for a barrier; after a crash it first commits an empty
+   transaction, which decides the predecessor's proposals. Without a majority it serves all the same, but
+   reads of inherited files wait for a barrier, since its state may be older than what they have seen.
+5. It restores the trees and handles from the ledger, gives libfuse the saved INIT, and deals with the slots.
+6. It invalidates the attributes and pages of all known inodes, and the names whose invalidation was
+   unfinished. It never invalidates all names, which would detach the mounts inside. Open files are *spared*,
+   because the kernel would discard the reply to a waiting GETATTR, and end its read at an old size. Each is
+   invalidated at its next change or open, at any lock, or after 2 to 4 seconds; one that has lost writes at
+   once. A file whose READ was inherited is spared while it is being read, since its invalidation would wait
+   for that, and all locks with it.
+
+These limits remain:
+
+- After a crash, the successor does not know which names the kernel has cached. For 2 to 4 s it has the kernel
+  repeat each call whose path it has not given itself. On Linux 6.1, a name from before the first join that
+  changes during the pause can stay cached for the rest of its hour.
+- In `files/`, a repeated write or truncation has the same result as the first, but is a second transaction:
+  it may overwrite what another host wrote to those bytes during the pause, as a call that has not returned
+  may. `kv/` recognises a repetition, because it would be another version.
+- The kernel cannot drop pages without discarding a waiting GETATTR. So a mapping without locks may show a
+  change from the pause only when its file is no longer spared.
+- The restart of a client waits for its writes, which its member holds back while the cache of an object store
+  is full.
+- A call that was refused once just before a crash may be refused again, and then fails with ESTALE. On a
+  client that can also happen at a restart, to a relative path.
+- A fatal signal during the kernel's copy of a request or reply can make the kernel fail that one request with
+  EIO.
+- A host that dies between a handover and its successor keeps its locks for up to two minutes.
+- The keeper itself is replaced only by the next mount.
+"""
 
 import logging
 import os

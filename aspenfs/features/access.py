@@ -1,6 +1,16 @@
 """Connects `aspenfs/access/` to the daemon and the `aspen` command, by a record like that of a feature.
 
 A feature that requires "access" gets it by `resources.part(AccessCore)`.
+
+It registers these control methods, among others:
+
+    secrets.check
+        items   findings, as `check`
+        result  {sealed_rows}; empty without secrets. Error Sealed
+    audit.search
+        params  name, count, since, until: all optional
+        items   lists of records as JSON texts, or nil
+        result  {missing: errors by member, removed: names}
 """
 
 from __future__ import annotations

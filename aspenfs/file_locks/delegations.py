@@ -1,9 +1,18 @@
 """Lock delegations: a node that locks a file again and again keeps a lock on all of it, and grants the locks
-of its processes from memory (docs/dev/design/locks.md, "Delegations").
+of its processes from memory.
 
 In the rows a delegation is a lock of the owner NODE, so the rules of `vfs/lock_table.py` hold for it. It is
 exclusive, or shared with other nodes. This module decides when a node takes one and gives it back. A wrong
 choice costs a recall, never correctness. `holder.py` acts on it.
+
+Under a delegation a change waits for all that a committed one waits for, and a barrier replaces the commit of
+a grant. So a node that is cut off grants nothing once its read lease has ended, and a grant shows everything
+that was committed before it.
+
+Whenever a node's row is a delegation, its locks are those of its last completed change. A transaction takes a
+delegation only if that covers the locks before and after it. So if its outcome is unknown, the changes in it
+count as not made, and are repeated or undone as usual. Nothing changes in memory while a change of the file
+is queued or in doubt. A successor commits an empty transaction before it trusts its rows.
 """
 
 from collections.abc import Callable, Iterable

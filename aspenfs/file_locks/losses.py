@@ -1,4 +1,12 @@
-"""Tracks the locks that this node has lost with its session, while their processes still rely on them."""
+"""Tracks the locks that this node has lost with its session, while their processes still rely on them.
+
+When the node finds that its session has ended, it marks all files on which it had locks. Writes through
+descriptors that were open then fail with EIO, until the descriptor is closed or a new lock has been taken
+through it. If a lost lock was exclusive, the file is also *forfeited* until the owner has released that lock
+or taken a new one: writes and truncations through any descriptor or path on this node fail, unless the node
+holds a new exclusive lock on the file. This covers the children of flock(1), and calls that were still
+looking up their path at the loss.
+"""
 
 from collections.abc import Callable
 from typing import Any

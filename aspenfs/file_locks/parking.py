@@ -1,8 +1,21 @@
-"""The rules by which the locks of a client mount outlast its member (docs/dev/design/locks.md, "Clients").
+"""The rules by which the locks of a client mount outlast its member.
 
 Such a lock carries its client's *tag*. When its session or its member ends, it is *parked* in a row that
 belongs to no node. There it excludes others for a grace period. After that it has *lapsed*: it yields to the
 first lock that conflicts, and until then it proves that there was none.
+
+The lock of a client is in its member's row, with a *tag* of 50 bits that all members derive from the client's
+identity. The tag is in the process id, whose bit 30 is set, and in the low 20 bits of the time. A delegation
+has a tag too, and covers only locks with the same one. So the rows always show what a client may hold.
+
+A reclaim also takes locks out of the row of a member that is silent, so it never waits for a session to
+expire. It never makes a lock: one that was released, as by an eviction, stays lost. So does a lapsed one
+whose file has changed.
+
+No feature level is needed. An older release takes the row of node 0 for one that does not count, and deletes
+it when it changes that file's locks; the reclaim then fails. A node alone keeps a file's locks in rows while
+it has parked ones. A lock from release 0.3.0 has no tag. It gets one by a reclaim in its own session, once
+client and member are upgraded.
 """
 
 from collections.abc import Iterable

@@ -1,9 +1,16 @@
 """Stores file locks in rows `f/l <inode> <node>`, and decides which rows are valid
-(docs/dev/design/locks.md).
+(docs/dev/design/files.md).
 
 A row holds one node's locks and waiting requests on one file, and names that node's session. It is void once
 the session has ended; no lease or clock is consulted. A change of a file's locks compares all of the file's
 lock rows, and that there are no others, so it commits only on the table that it was computed from.
+
+The row `f/k <node>` says that a node keeps its locks elsewhere. If it has the revision of a session, as i64,
+they are in the memory of a node that has been alone, and other nodes wait until it has moved them into rows.
+If it is empty, they are in the kernel of a mount without a network, and lock calls on other nodes fail.
+
+The empty row `f/k` depends on no session, because a node that is cut off still has processes that believe in
+their locks.
 """
 
 import struct

@@ -2,6 +2,15 @@
 
 Nothing here changes a tree. A name that the call needs in another state, such as one that is removed already,
 is *made up* for that process alone. The kernel may cache none of these replies.
+
+These rules keep the echo process from changing anything:
+
+- Its requests bear uid 0 and a reserved gid. Every daemon passes those to `Echo.answer` or refuses them, also
+  without the option. Only GETXATTR takes the usual way.
+- Before each call it opens the hidden directory, which exists only if its requests are recognised.
+- It dies with its daemon, so an older release that takes over gets no call from it.
+- It works in a detached copy of the mount (open_tree(2)) and follows no symbolic link, so it reaches no other
+  file system. The copy does not keep the mount busy, and is closed when the mount table loses the mount.
 """
 
 import errno

@@ -2,7 +2,7 @@
 
 Stock pyfuse3 spends most of its time per request in handing the reading of /dev/fuse from one trio task to
 the next. It looks the name `trio` up in its own module at each use, so an object that replaces the module can
-do better: `docs/dev/adr/0003-fuse-event-loop-hook.md`. This module has that object and installs it.
+do better: ADR 0003. This module has that object and installs it.
 `turns.py` decides which worker reads; `idle.py` waits in trio's place.
 
 While a session runs, `trio.testing.wait_all_tasks_blocked` may not return, because the reading worker does

@@ -9,6 +9,11 @@ attributes can be dropped at once.
 An item that is queued twice before a thread takes it is sent once. Only one thread at a time works on a
 directory or inode, so one that is blocked does not hold up the rest. The caller decides what has changed and
 what the kernel may have cached.
+
+Invalidations that can block wait in the kernel for a request's reply, and not even SIGKILL ends that wait.
+Each is therefore sent by a thread that has left the process's table of descriptors (close_range(2)). A killed
+daemon then frees its ports at once, and the successor's reply ends the thread. A keeper that gives up answers
+ENOTCONN until such threads have ended.
 """
 
 import errno

@@ -108,7 +108,7 @@ class Operations(pyfuse3.Operations):
     """The pyfuse3 request handlers of one mount."""
 
     supports_dot_lookup = False
-    enable_writeback_cache = False  # not coherent between hosts (docs/dev/design/fuse-kernel.md)
+    enable_writeback_cache = False  # not coherent between hosts
 
     def __init__(
         self,

@@ -3,7 +3,7 @@ replies.
 
 pyfuse3 passes on neither every request nor every field of a request. `tap.c` installs libfuse's documented
 custom I/O functions in its session, through which each request and reply passes. Import this module before
-pyfuse3 (`aspenfs/fuse/__init__.py` does). docs/dev/adr/0017 gives the reasons for this design.
+pyfuse3 (`aspenfs/fuse/__init__.py` does). ADR 0017 gives the reasons for this design.
 
 Layouts and opcodes are those of linux/fuse.h, in native byte order. Only notifications may be sent from
 another thread than the one that runs `pyfuse3.main`.

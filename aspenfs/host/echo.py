@@ -2,7 +2,7 @@
 
 The kernel raises an event only for a system call. These calls bear GID, by which the daemon passes them to
 code that has no way to the store (`fuse/echo.py`). They go through a detached copy of the mount, which does
-not keep the mount busy. See docs/dev/design/inotify.md. This module imports only the standard library.
+not keep the mount busy. This module imports only the standard library.
 """
 
 import ctypes

@@ -2,7 +2,9 @@
 
 pip and git overwrite an installation in place, while a daemon imports some modules late and starts Python
 children. `pin` records the installation at the start; from then on, code that has changed is refused.
-docs/dev/design/package.md has the rules.
+
+The check comes before a child's start, so it misses an installer that begins while the child imports its
+modules. Only the Debian package rules that out.
 """
 
 import os

@@ -13,6 +13,8 @@ records the plan; from then on it is carried out, even after a crash.
 
 Each step can be repeated from its beginning. Not here: building the parts. All functions block, and need the
 lock on the state directory.
+
+Between steps 2 and 4 nothing may be appended to a log that is reset, because a repeated reset would lose it.
 """
 
 import contextlib

@@ -388,7 +388,7 @@ class FaultInjector:
         machine = process.machine
         self.cluster.down(machine.node, power=False)
         machine.disk.restart()
-        # Behind the last place that the log itself calls durable, damage looks like a torn tail (wal.md).
+        # Behind the last place that the log itself calls durable, damage looks like a torn tail.
         found = recover(machine.disk, "wal", CLUSTER_ID)
         found.close()
         number, offset = found.synced

@@ -1,6 +1,6 @@
 """Checks that no node could serve stale data under a read lease, even when no client is reading.
 
-It inspects the running processes at the critical moments (docs/dev/design/leases.md). Actual reads are
+It inspects the running processes at the critical moments (docs/dev/design/consensus.md). Actual reads are
 checked in `client_requests.py` and `consistency/`.
 """
 

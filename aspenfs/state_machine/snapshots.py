@@ -10,7 +10,7 @@ its *birth* is its mod revision, its *death* the revision that replaced it, and 
     v/d revision               a deleted snapshot whose rows are not all dropped: the next key of v/q
 
 Evaluation writes v/k and v/q, and drops some of them whenever a transaction changes a row of v/d. These rules
-are part of the log's format. `as_of.py` reads the rows; see docs/dev/design/snapshots.md.
+are part of the log's format. `as_of.py` reads the rows; see docs/dev/design/backup.md.
 """
 
 from bisect import bisect_left

@@ -12,6 +12,20 @@ through this mount. Other nodes may join while it is mounted: `refresh_membershi
 timeouts and invalidates everything.
 
 This module chooses timeouts and invalidations; `fuse/notifier.py` sends them.
+
+Linux before 6.2 cannot expire names, and invalidating them would detach mounts. There, only names that do not
+exist are invalidated. The others remain for the rest of their hour, and are invalidated when they change. A
+host that is cut off in that time, or fetches a whole state, may resolve such a name to its former inode, but
+cannot open a file by it without a majority.
+
+The kernel remembers two answers as long as the mount lives, both given on a node that was mounted without a
+network:
+
+- Files were opened with FOPEN_NOFLUSH, so close(2) sends no request. Once another node has joined, write(2)
+  returns when it is committed, with its error, unless the mount has `nowsync`.
+- OPENDIR was answered with ENOSYS, so the kernel opens directories by itself and caches their listings as
+  long as their mtime stands. Once another node has joined, attributes of directories have a timeout of 0, and
+  GETATTR of a directory runs the barrier.
 """
 
 from collections import Counter

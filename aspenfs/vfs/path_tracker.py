@@ -7,6 +7,18 @@ once: the kernel then looks up the whole path again and repeats the call (`retry
 
 The rule, its races and its limits are in docs/dev/design/coherence.md, "Calls by path". Invalidations
 (`coherence.py`) only shorten the time in which the kernel uses such a name.
+
+Requests are checked as follows:
+
+1. OPEN, OPENDIR, SETATTR of a size without a handle, and each request that makes, removes or renames a name
+   collect the recorded names of their inodes and of all directories above. A barrier covers the cached ones
+   among them.
+2. If one of these names is outdated, the request gets ESTALE. The kernel looks up each part of the path again
+   and repeats the call, once. The daemon remembers the thread, and lets its next request pass.
+3. A LOOKUP that finds nothing gets ESTALE if its path has an outdated name, and the name exists where that
+   path leads now. Two lookups pass. One is that of a thread which has looked up the directory's new name. The
+   other is the last lookup of mkdir(2) and its like, which the kernel would not repeat: the request that
+   follows it gets ESTALE instead. A daemon that is root recognises it in `/proc/PID/stack`.
 """
 
 import stat

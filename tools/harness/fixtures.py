@@ -102,5 +102,5 @@ def start_peer(name: str, stack: ExitStack = CLEANUP, **variables: str) -> Peer:
     stack.callback(subprocess.run, [script, "down", path], env=environment, capture_output=True)
     done = subprocess.run([script, "up", path], env=environment, stdout=subprocess.PIPE, text=True)
     if done.returncode:
-        sys.exit(f"{name} did not start; docs/dev/benchmarks.md says how to install it")
+        sys.exit(f"{name} did not start; docs/dev/testing.md says how to install it")
     return Peer(path, done.stdout.strip().split(","))

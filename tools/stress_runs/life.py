@@ -5,7 +5,7 @@
                       [--iroh] [--wheel FILE] [--json FILE]
 
 It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
-run, not its timing. docs/dev/stress.md is the manual.
+run, not its timing. docs/dev/testing.md is the manual.
 """
 
 import argparse

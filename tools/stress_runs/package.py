@@ -1,7 +1,7 @@
 """Installs, upgrades and removes the Debian package on a fresh host, under programs that use its mounts.
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
-Debian with the packages systemd-container and debootstrap. docs/dev/stress.md is the manual.
+Debian with the packages systemd-container and debootstrap. docs/dev/testing.md is the manual.
 """
 
 import argparse

@@ -2,7 +2,7 @@
 
 Subjects come from `router.py`, and for the local users of repositories, topics and keys from
 `local_subjects.py`. Deciding neither waits nor changes anything, so it also answers questions about rights.
-docs/dev/design/access.md lists the entrances.
+docs/dev/design/secrets.md lists the entrances.
 """
 
 from collections.abc import Callable

@@ -2,6 +2,11 @@
 
 Retries are not left to botocore, which ignores Retry-After, does not repeat a download that breaks off, and
 sleeps where it cannot be cancelled.
+
+A node may evict its only copy of an uploaded chunk, and the default route of a proxy also answers 200. So an
+upload needs a proof: a matching CRC32 or MD5 in the answer, or else bytes that are read back.
+
+A deletion needs no proof: an object that stays has no row, and the search for orphan objects finds it.
 """
 
 import math

@@ -4,6 +4,10 @@
 
 The row is not encrypted, because files must be readable while the secrets are sealed. It contains no
 credentials (`logins.py`). Without the row, all chunks are on the nodes' disks.
+
+A place's key protects against the store's operator, not against someone who has a host's disk or a backup.
+Moving to another prefix encrypts everything with a new key. Credentials are not in the row: every backup
+would contain the means to delete the bucket.
 """
 
 from collections.abc import Callable, Mapping

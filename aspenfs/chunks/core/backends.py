@@ -20,7 +20,7 @@ class LocalChunks(Protocol):
 
 
 class ObjectTier(Protocol):
-    """The operations that writers need from the cluster's object stores (docs/dev/design/objects.md)."""
+    """The operations that writers need from the cluster's object stores (docs/dev/design/chunks.md)."""
 
     @property
     def writes_through(self) -> bool:
@@ -46,7 +46,7 @@ class ObjectTier(Protocol):
 
 
 class Replicas(Protocol):
-    """The chunks on other nodes and in object stores (docs/dev/design/chunk-replication.md)."""
+    """The chunks on other nodes and in object stores (docs/dev/design/chunks.md)."""
 
     @property
     def is_clustered(self) -> bool:

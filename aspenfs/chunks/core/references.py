@@ -3,7 +3,7 @@
 A transaction may reference a chunk for one of two reasons: its proposer has made sure that a majority stores
 and pins the bytes, or the chunk is already referenced. The second costs nothing, but must still be true when
 the transaction is applied: another node may drop the last reference meanwhile, and then every node collects
-the chunk. So such a transaction compares that the count is above 0 (docs/dev/design/chunk-replication.md).
+the chunk. So such a transaction compares that the count is above 0 (docs/dev/design/chunks.md).
 """
 
 from collections.abc import Sequence

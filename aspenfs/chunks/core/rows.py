@@ -1,4 +1,4 @@
-"""The rows of the store that name chunks, byte by byte (docs/dev/design/key-layout.md).
+"""The rows of the store that name chunks, byte by byte.
 
     f/b digest          a chunk's reference count, i64; then its location, if it has one (`locations.py`)
     f/e <id> <offset>   an extent; of kind 1: kind u8, length u32, offset in the chunk u32, digest

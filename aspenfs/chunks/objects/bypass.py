@@ -2,6 +2,9 @@
 
 This only saves work. Like any other chunk, such a chunk must be in the object store or on a majority before
 it is referenced (`ChunkReplicator.before_propose`).
+
+While such a chunk waits for its upload, later changes of this node wait behind it. So after 0.5 s it goes to
+all members after all, and so does the chunk of any write that is not speculative.
 """
 
 import math

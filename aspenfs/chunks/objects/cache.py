@@ -1,7 +1,7 @@
 """Uses the local chunk store as a cache: evicts chunks that are in an object store, a segment at a time.
 
 The least recently read or written segment goes first. So eviction needs no memory per chunk, and seldom
-copies. docs/dev/design/objects.md explains why a pinned chunk may be evicted.
+copies. docs/dev/design/chunks.md explains why a pinned chunk may be evicted.
 """
 
 from collections.abc import Awaitable, Callable

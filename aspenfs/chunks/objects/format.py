@@ -1,4 +1,4 @@
-"""The bytes of an object, format 1 (docs/dev/design/objects.md).
+"""The bytes of an object, format 1 (docs/dev/design/chunks.md).
 
 An object has a header, the table of its chunks, then the chunks. The table and each chunk are encrypted
 separately with AES-256-GCM, so a ranged request can be verified by itself. Each object has a key of its own,

@@ -2,6 +2,11 @@
 
 An object is uploaded when it is full, when a writer waits for one of its chunks, or after LINGER_S. The queue
 is in memory only; after a restart the leader finds the lost entries (`backlog.py`).
+
+A chunk that is written anew and was not cached is uploaded even if it has a location. So copying a file from
+a backup restores it after its object was lost. If the target belongs to another cluster, the writer instead
+moves such a chunk to the disks, about a second later. Both lists are in memory, and a daemon that ends in
+order finishes the second one. Otherwise the chunk keeps its old location.
 """
 
 import logging

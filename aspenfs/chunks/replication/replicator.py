@@ -2,7 +2,7 @@
 
 It implements `LocalChunks` and `Replicas` (`core/backends.py`), delays proposals until their chunks are
 replicated, and observes applied changes. On a single node it passes calls through to the local store.
-docs/dev/design/chunk-replication.md explains why the parts are safe together.
+docs/dev/design/chunks.md explains why the parts are safe together.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -438,7 +438,7 @@ class MemberManager:
         """Raises Busy unless `node` is known to have all chunks.
 
         A majority must hold every referenced chunk, also when the voters change
-        (docs/dev/design/chunk-replication.md).
+        (docs/dev/design/chunks.md).
         """
         if self._lacking is not None:
             missing, all_known = await self._lacking(NodeId(node))

@@ -4,6 +4,10 @@ A member is *hidden* if another one cannot dial it, as behind NAT. It dials out 
 members can be *apart*: both run, but they have no connection. A firewall between two hosts does the same.
 
 Not here: the connections (`cluster/peers/links.py`), collecting the reports (`reports.py`).
+
+Between two members that are apart, chunks come from a third one. A third one also forwards their recalls and
+shares for unsealing (`member.forward` [member, kind, body]). Otherwise a recall would take a holder on a slow
+line for dead, and force it. Raft messages are never forwarded.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -3,6 +3,10 @@
 It promotes a learner that has caught up, unless that would weaken the cluster. And it hands over if it is
 hidden and so cannot serve another hidden member. Not here: the rules (`reach.py`), the changes themselves
 (`manager.py`).
+
+Before it promotes a learner by itself, it collects fresh reports. No running voter may miss the learner. A
+hidden learner must be connected with all voters, and make their number odd: the next member may be hidden too
+and stay a learner, and an even number would then last.
 """
 
 import logging

@@ -8,6 +8,24 @@ have the CA keys, so that every leader can sign; a new voter requests them from 
 reconciles the local files with the row, and may be interrupted at any point.
 
     c/authority  ->  msgpack map {certificates: [DER, …], signing: SHA-256 of a public key, endorsements}
+
+Rotation (`CertificateManager.rotate`) runs on a voter. It may be interrupted anywhere and started again, also
+on another voter:
+
+1. Add a new key beside the old one. Then the row names both CAs; the old one signs.
+2. Wait until every member trusts both, and every voter has both keys (`ca.state`).
+3. Change the row so that the new one signs. Members get new certificates.
+4. Wait until every member shows a certificate of the new CA.
+5. Change the row to name the new CA alone. Members drop the old one and its key.
+
+The rotation waits for members that are down: start or remove them. If no voter has a key, it was lost with
+the node that made it, and step 1 is repeated. Tickets made before step 3 become invalid with it.
+
+With an overlap, step 3 adds an *endorsement* to the row: the old CA's certificate, the SHA-256 of the new
+one's, the old key's signature over `aspenfs next CA 1`, a zero byte and that digest, and the end of the
+overlap. Until then members append it to their answer about CAs, so that a client can follow up to eight
+missed rotations. Members trust the old CA no longer than without it. A rotation without an overlap removes
+all endorsements.
 """
 
 import contextlib

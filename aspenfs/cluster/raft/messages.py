@@ -96,7 +96,7 @@ Send = Callable[[int, Message], None]
 
 class Ready(NamedTuple):
     """The owner's work after a turn of the core, to be carried out in this order
-    (docs/dev/design/cluster.md).
+    (docs/dev/design/consensus.md).
     """
 
     truncate_after: int | None  # drop the log's entries after this index

@@ -2,7 +2,7 @@
 
 Belongs here: terms, roles, elections, and all that the owner calls. `Raft` owns a `RaftLog`, a
 `ProgressTracker`, an `RaftOutbox`, a `Follower` and, while it leads, a `Leader`. Names and algorithm are
-etcd's; docs/dev/design/raft.md lists the differences.
+etcd's; docs/dev/design/consensus.md lists the differences.
 
 The owner puts in messages, ticks and requests, then takes `ready` while `has_ready` and carries it out in
 order. Methods run in one thread, and none suspends. The node must stop after an AssertionError (its disk or a

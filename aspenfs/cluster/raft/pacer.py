@@ -1,10 +1,20 @@
 """The work that a busy leader defers, so that a commit costs fewer messages and syncs.
 
 Belongs here: which members need entries and commits at once (`Pacer`), and whether proposals wait for a
-commit (`CommitTimer`). Not here: sending (`leader.py`), periods (the owner). Rules:
-docs/dev/design/cluster.md.
+commit (`CommitTimer`). Not here: sending (`leader.py`), periods (the owner).
 
 A deferred append is like a slow one, so safety does not depend on anything in this file.
+
+A busy leader sends entries at once only to a quorum, and to the members on which a caller waits. The others
+get them every RAFT_DEFER_MS.
+
+So on three nodes a commit of the leader's own takes two messages and two syncs, in place of six and three.
+That has two costs:
+
+- Watches and cache invalidations on other members are up to one period later. Watches of etcd's API avoid
+  that while they have events.
+- If a voter of the chosen majority fails, one commit waits for the end of the period. After that another
+  voter is the most advanced.
 """
 
 from collections.abc import Callable

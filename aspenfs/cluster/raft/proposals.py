@@ -3,6 +3,32 @@
 `ProposalTracker` is the proposer's side: it numbers proposals for each term, sends and resends them, and
 resolves each once. `ProposalQueue` is the leader's side: it accepts them in order and appends them in
 batches. Not here: applying entries and calling the callbacks (`replica.py`).
+
+A node numbers its proposals 1, 2, 3, … for each *term* of the leader that it sends them to. It sends them in
+order, with that term.
+
+1. The leader of that term accepts number n of node N only if it is the next one, and appends it as PROPOSAL
+   (N, n). A lower number is a repetition and ignored. A higher one means a gap; the answer names the last
+   number accepted. A node that is not the leader of that term refuses, and names the current leader and term,
+   if it has them.
+2. If the connection breaks within the term, N sends everything again that it has not seen applied. The leader
+   remembers the last number as long as it leads.
+3. N applies entries in order. The entry (N, n) of term T gives the waiting caller the result of its
+   evaluation.
+4. When N applies an entry of a later term, every proposal that it sent in earlier terms and has not seen
+   applied is lost for good: terms never fall along the log, and a leader appends only under its own term. N
+   proposes them again, with new numbers.
+5. A state transfer hides the results of the entries that N skips by it. Callers with proposals of earlier
+   terms or indices get `OutcomeUnknown`, unless their command carries a (client, sequence), which makes a
+   repetition harmless.
+6. A caller whose proposal has no result after `PROPOSAL_TIMEOUT_MS` gets `NoQuorum`. The proposal may still
+   be applied later and then counts as another node's change.
+7. A restarted node has a new *incarnation*. Numbers carry it, and the leader starts counting again for a
+   newer one.
+
+The leader holds back proposals that arrive while its log is being synced, and writes them together
+afterwards: they could not be committed by that sync anyway. This doubles the number of puts by 16 and more
+clients.
 """
 
 from collections import deque

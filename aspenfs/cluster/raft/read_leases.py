@@ -1,9 +1,25 @@
 """Read leases: while a follower's lease runs, nothing is committed that is not in the follower's log.
 
 Belongs here: the leader's side (`ReadLeaseTable`) and the follower's (`FollowerLease`). Not here: the
-leader's own lease and reads under either (`reads.py`). Rules and reasons: docs/dev/design/leases.md.
+leader's own lease and reads under either (`reads.py`). Rules and reasons: docs/dev/design/consensus.md.
 
 A read lease never outlasts the leader lease, so it ends before another leader can be elected.
+
+That holds through each of these events:
+
+- The holder dies, hangs or is cut off: commits wait until its lease expires, 11 ticks at most.
+- The holder is unmounted, cannot write its log, enters quarantine or fetches a state: it releases the lease
+  and requests none meanwhile.
+- The holder restarts, or learns of a higher term: it has no lease.
+- The holder is removed: it has that entry before the commit, and so reads no more; later commits do not wait
+  for it.
+- The leader dies or is cut off: all read leases expire before another leader can be elected, so that one
+  waits for nothing.
+- The leader steps down with holders, or restarts: it grants no vote for an election timeout, like the rest of
+  its quorum.
+- The only voter restarts: it leads at once, so for an election timeout it treats every learner as a holder.
+- The leader hands over, or is removed: it recalls all leases, and sends TIMEOUT_NOW when they have ended.
+- A clock is in doubt: a leader that doubts it grants no read lease; a follower that doubts it uses none.
 """
 
 from collections import deque

@@ -1,8 +1,8 @@
 """ReadTracker: linearizable reads of this node, by one ReadIndex round for all readers or by a lease.
 
 Belongs here: requesting an index, waiting until it is applied, the leader's own lease, and when read leases
-are requested and granted (docs/dev/design/leases.md). Not here: their bookkeeping (`read_leases.py`), how a
-leader confirms a round (`read_rounds.py`), comparing clocks (`clock_rates.py`).
+are requested and granted (docs/dev/design/consensus.md). Not here: their bookkeeping (`read_leases.py`), how
+a leader confirms a round (`read_rounds.py`), comparing clocks (`clock_rates.py`).
 """
 
 from collections import deque

@@ -3,7 +3,7 @@
 Belongs here: driving the core: carrying out each `Ready` in order, applying, compacting. `Replica` owns a
 `ProposalTracker` and a `ProposalQueue` (`proposals.py`) and a `ReadTracker` (`reads.py`). Disk, network and
 state machine come in through `ReplicaOwner`, so the daemon and the simulator run the same code. Steps and
-their reasons: docs/dev/design/cluster.md.
+their reasons: docs/dev/design/consensus.md.
 
 All methods run in one thread, and none suspends. Inputs are only recorded; `pump` acts on them. So one turn
 of the owner's loop may put in many proposals and messages for one write, and one message to each peer.
@@ -366,7 +366,8 @@ class Replica:
             self._timer.start()
 
     def _carry_out(self, ready: Ready) -> bool:
-        """Runs the steps of docs/dev/design/cluster.md. On a full disk it keeps `ready` and returns False."""
+        """Runs the steps of docs/dev/design/consensus.md. On a full disk it keeps `ready` and returns
+        False."""
         if ready.must_sync:
             try:
                 self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)

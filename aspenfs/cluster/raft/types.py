@@ -60,7 +60,7 @@ class Configuration(NamedTuple):
 
 class StatePosition(NamedTuple):
     """The index, term and configuration of a state, as offered for a state transfer
-    (docs/dev/design/cluster.md).
+    (docs/dev/design/consensus.md).
 
     It is the metadata of the Raft paper's InstallSnapshot; the rows are fetched separately.
     """

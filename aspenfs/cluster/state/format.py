@@ -1,6 +1,6 @@
 """The format of the state database: one byte in its `meta`, which every release reads before anything else.
 
-    bits 0-5   the feature level of the rows (docs/dev/design/levels.md)
+    bits 0-5   the feature level of the rows (docs/dev/design/store.md)
     bit 7      some values have checksums (`checksums.py`)
     bit 6      all values have checksums, so a value without is damaged
 

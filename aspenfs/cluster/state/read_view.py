@@ -21,7 +21,7 @@ from aspenfs.state_machine import records
 from aspenfs.state_machine.rows import Row
 from aspenfs.state_machine.types import Record
 
-# The meta values that `StateDb.apply` stores beside the applied index (docs/dev/design/state-store.md).
+# The meta values that `StateDb.apply` stores beside the applied index (docs/dev/design/storage.md).
 TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian
 CONFIGURATION: Final = "configuration"  # as of the applied index
 SEALS_FROM: Final = "seals-from"  # wall clock in ns from which a node alone writes checksums

@@ -107,7 +107,7 @@ class DiskSpace:
         """Whether a transaction may be written on a full disk: it deletes, or changes only essential keys.
 
         Those include locks, without which a database neither reads nor deletes, and this node's session,
-        without which other nodes cannot delete (docs/dev/adr/0011).
+        without which other nodes cannot delete (ADR 0011).
         """
         return any(operation[0] in (DELETE, DELETE_RANGE) for operation in operations) or all(
             operation[1].startswith(self._essential) for operation in operations

@@ -9,7 +9,7 @@ digest, the right state is unknown: every node reports that, and keeps its state
     state.compare     {index}         ->  {index, verdict: packed, or nil if pending}; sent to the leader.
                                           Index 0 starts a comparison, unless one is running
 
-Recovery is in `state_fetcher.py`. The steps are in docs/dev/design/same-state.md.
+Recovery is in `state_fetcher.py`. See docs/dev/design/consensus.md.
 """
 
 import logging

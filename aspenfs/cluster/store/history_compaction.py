@@ -1,7 +1,7 @@
 """Decides when to compact the history of keys, and proposes the entries.
 
 The history is limited in revisions, and in bytes by the free disk space. `state_machine/history_size.py`
-measures it, and `state_machine/history.py` defines what an entry drops. See docs/dev/design/store.md.
+measures it, and `state_machine/history.py` defines what an entry drops.
 """
 
 from collections.abc import Callable

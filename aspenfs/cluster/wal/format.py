@@ -1,6 +1,6 @@
 """The on-disk format of the write-ahead log: segment header, frames, and reading frames back.
 
-Implements `docs/dev/design/wal.md`, as functions over bytes and one open file. Not here: which frames of
+Implements docs/dev/design/storage.md, as functions over bytes and one open file. Not here: which frames of
 which file count, and what to do about damage (`recovery.py`).
 
 A segment is a 512-byte header sector and then frames, each 8-byte aligned:

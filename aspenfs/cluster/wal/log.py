@@ -1,8 +1,8 @@
 """The write-ahead log: entries, term and vote in one sequence of frames, durable with one fdatasync.
 
 This is the log's interface: append, sync, truncate, trim, replay. The bytes are in `format.py`, reading a
-directory back in `recovery.py`, segment files in `segments.py`, and `docs/dev/design/wal.md` describes all
-of it.
+directory back in `recovery.py`, segment files in `segments.py`, and docs/dev/design/storage.md specifies the
+format.
 
 Guarantees:
  - `append` returns when the frame is in the page cache: it survives the end of this process.
@@ -17,6 +17,19 @@ Guarantees:
 All methods are thread-safe; normally the event loop appends and another thread calls `sync`. The lock that
 they share is held for one pwrite into the page cache, never during an fdatasync. An append waits for more
 only when a segment is full and the next is not ready.
+
+Appending has these further rules:
+
+- An append is one `pwrite`. When it enters a page that this process has not written yet, it writes zeros to
+  the end of that page. A partial write to an uncached page would have to read it first, which takes 2 to 10
+  ms.
+- A failed `fdatasync` or directory fsync ends the log: nothing is acknowledged any more, and the process must
+  end.
+- When a frame does not fit, the log continues in the prepared segment, with BEGIN and the frame in one
+  `pwrite`. From then on the old segment gets no more frames, even if that write fails, because a BEGIN on
+  disk fixes where the old segment ends.
+- Entries leave the last 1 KiB of a segment free; other kinds may use it. So a vote can still be written when
+  the file system is full and entries are refused.
 """
 
 import contextlib

@@ -6,7 +6,38 @@ findings (`log.py`).
 An invalid frame was either torn by a power failure before it was acknowledged (cut the log there), or was
 durable and is damaged now (refuse to open). To tell the two apart, each frame records how far the log was
 durable when it was written. If any intact frame claims durability beyond the first bad frame, that frame had
-been durable. `docs/dev/design/wal.md` has the steps.
+been durable.
+
+A *position* is (segment number, offset). A frame with `synced` > 512 *claims* the position (its segment,
+`synced`). A frame with 512 claims the end of the segment before, as given by the BEGIN of its own segment.
+BEGIN also claims what its payload says about the segment before.
+
+1. Read the header of every `%016x.wal`. A wrong checksum, a number that differs from the name, or a file
+   shorter than its header says: corrupt. Another cluster id or an unknown version: refuse.
+2. Read the first frame of each segment. A segment *has begun* if that is a valid BEGIN.
+3. Start with the lowest segment number. The chain leads from a segment to the one whose BEGIN names it as the
+   segment before.
+4. Within a segment, follow the frames from BEGIN as long as crc, tag, `previous` and length are right, up to
+   the end given by the next segment's BEGIN, or the end of the file. Entries must be contiguous, otherwise
+   corrupt.
+5. The chain ends at the first position without a valid frame. That is in a segment without a successor;
+   before the end that its successor gives; at the first frame of a segment that has not begun; or at the last
+   frame of a segment whose last crc is not the `previous` of its successor.
+6. Search everything after that position for valid frames, chained or not: the rest of that segment and all
+   segments with a higher number. If one of them claims a position beyond the end of the chain, durable data
+   is missing: corrupt, with the file, the offset, and the frame that proves it. Otherwise it is a torn end:
+   nothing in it was acknowledged, and the log ends here. Nothing has been changed so far. The remaining steps
+   happen only when the log is opened.
+7. Sync the directory, write everything after the furthest claim again in place, and datasync all segments of
+   the chain. After the mere end of a process this data may be in the page cache only. It is written again
+   because a failed sync in that process may have left pages that the kernel considers clean although they are
+   on no disk. A datasync alone would write nothing, and the next loss of power would take what had been
+   acknowledged since.
+8. Retire the segments that are not in the chain, each durably.
+9. Add a MARK at the end of the chain and datasync. It covers the head of any torn frame there, so that this
+   frame cannot become whole again by a later, partly lost write over it.
+10. Continue with writer id = that of the last frame + 1, and segment number = the highest seen (including the
+    spare's header) + 1.
 """
 
 from collections.abc import Iterator
@@ -144,7 +175,7 @@ class RecoveredLog:
 
 
 def recover(disk: Disk, directory: str, cluster_id: bytes | None) -> RecoveredLog:
-    """Reads the log in `directory` (steps 1-6 of docs/dev/design/wal.md). `cluster_id` None accepts any
+    """Reads the log in `directory` (steps 1-6 above). `cluster_id` None accepts any
     cluster.
 
     Raises Corrupt for damage, StorageError for a log of another cluster or a newer format.

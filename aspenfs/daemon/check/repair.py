@@ -9,6 +9,10 @@ have the data.
 This module chooses the strategy and describes what was lost. `cluster/state/row_salvage.py` extracts the
 rows, `cluster/store/salvage.py` installs the new state, and `node.py` then repairs counts and names. All
 functions block, and the caller must hold the state directory's lock.
+
+In files/, a lost inode is rebuilt from its name and its data, with owner root and mode 0600. Lost data
+becomes a chunk that no node has, so it stays EIO; if a file has fewer bytes than its inode counts, all of its
+holes are treated as lost data. Files without a name go to `lost+found`.
 """
 
 import math

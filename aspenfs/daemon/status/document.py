@@ -2,6 +2,18 @@
 
 `features/cluster_status/tree/tree.py` and `cli/status.py` read its keys. The numbers are under `figures` and
 `metrics`.
+
+The control method `status` returns it as a map:
+
+- `problems`: a list of {cause, advice}. Empty or absent means healthy.
+- `warnings`: a list of the same form, of what needs attention on a healthy node too.
+- `mountpoint`: the client itself checks whether the mount answers. `pid` is for advice.
+- `members`, `upgrade` (what is to be upgraded) and `problems` appear on the first screen of `aspen status`.
+- `figures` (numbers by name; those that end in `bytes` are shown with a unit) and all other flat values
+  appear with `--verbose`.
+- `losses` lists lost changes: `time`, `count` (null if not known), `cause` and `paths`. `wsync` is false if
+  the mount option `nowsync` is in effect.
+- `health` and `metrics` are for `cluster/` and Prometheus; `aspen status` shows them with `--json` only.
 """
 
 import os

@@ -1,4 +1,9 @@
-"""Produces the items of the control method `events.watch`, as a source for `control/subscriptions.py`."""
+"""Produces the items of the control method `events.watch`, as a source for `control/subscriptions.py`.
+
+`events.watch` on the control socket takes `prefix`, `types` and `position` ([revision, ordinal], or nil for
+now). Its items are {events, position}; the first has no events. A client continues at any node with the last
+position. The node waits for a barrier first. Errors: Compacted, FutureRevision, UpgradeNeeded, NoQuorum.
+"""
 
 from collections.abc import Iterator
 from contextlib import aclosing, suppress

@@ -2,6 +2,11 @@
 
 A token gets an event if its policies allow `read` on events/SUBJECT for each subject that the event has. A
 client is only a position in the journal, so a slow one holds one page. The route is in docs/events/http.md.
+
+Policies name `events/SUBJECT` and not the subject itself, because `kv/` and `secrets/` are common paths of
+engines.
+
+The routes are below `/api/v1/`, because any path below `/v1/` may belong to a secrets engine.
 """
 
 import re

@@ -1,1 +1,25 @@
-"""etcd's v3 API for the keys of kv/ (docs/etcd.md)."""
+"""etcd's v3 API for the keys of kv/ (docs/etcd.md).
+
+The API adds nothing to the log or the state. The control methods `etcd.*` are no stable interface.
+
+A busy leader defers commits for a follower on which no caller waits. So a follower that delivers events sends
+it a READ_INDEX, at most every 5 ms, and ignores the answer. That takes no read lease, so no commit waits for
+this follower.
+
+Before each request, the child that serves the API lists what it needs (`core/rights.py`), and the daemon
+checks the token against that list after a barrier (`service/permits.py`). No decision is cached.
+`Acl.allows_all` decides a prefix from the rules alone: one rule must match every path with it, and each rule
+that could override that one must allow the operation too.
+
+grpcio has no bound on the memory of the calls that it has received, and its queue of new calls is shared. So
+the bounds on anonymous clients are enforced before it:
+
+1. `service/clients.py` counts connections, and gives each host's handshakes and anonymous requests their
+   turns.
+2. The relay reads the frame headers of an anonymous connection, and stops at its allowance
+   (`core/allowance.py`).
+3. With TLS, each handler is registered as taking a stream, so that it runs before its request is read. It
+   checks the token first, which lifts the allowance; so the first request of a connection may be large.
+4. An anonymous connection has one request at the daemon at a time. All of them fill at most a quarter of the
+   pool.
+"""

@@ -3,7 +3,7 @@
 The caller guarantees that no other node changes the same rows (`features/files/core/delegations/manager.py`).
 An accepted transaction is evaluated on a second overlay, which local reads see, and gets the next *position*.
 It leaves that overlay when its group is applied. If the node's *writer epoch* ends first, the transaction is
-lost. See docs/dev/design/speculative-writes.md.
+lost. See docs/dev/design/writes.md.
 
 Proposing is in `group_queue.py`; the check that a group belongs to the current epoch is in `writers.py`.
 """

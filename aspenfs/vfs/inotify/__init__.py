@@ -1,1 +1,1 @@
-"""Decides which inotify events a mount owes its watchers (docs/dev/design/inotify.md)."""
+"""Decides which inotify events a mount owes its watchers."""

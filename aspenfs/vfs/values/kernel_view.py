@@ -2,6 +2,26 @@
 
 read(2) needs neither, but sendfile(2) and mappings do, and all open files of an inode share them. So an open
 file has a *claim* on them for a moment, and a file with another value waits until that has ended.
+
+fstat(2) sends no handle. So GETATTR gives each process the size of its own draft or unfinished read, and the
+largest if it has several. While sizes differ, the name is not cached: a GETATTR that follows its thread's
+LOOKUP is for a path. That is a guess, so its reply is never smaller than a read that the process has under
+way.
+
+- A reader *claims* them until its last byte or its close, for a second at most. So does a writer, from its
+  truncation to its next request, and from its first byte until the draft is stored.
+- An open for reading waits for the claims of writers and of other values. A truncation and a first write wait
+  for those of readers. No call waits more than two seconds, and read(2) is right without any claim.
+- These times leave out stalls of the daemon, its start, and up to 20 s in which a client has no member
+  (`ServingClock`). A handover leaves new readers to the successor, and first lets the claims of the others
+  end.
+- Each reply that the kernel keeps has the claimant's size. Before a GETATTR reply with another size the
+  attributes are invalidated, so the kernel passes it on and discards it. A reply with a new mode or owner is
+  always kept.
+- If the size has changed within a second, an open stores the last byte in the kernel, which raises its size.
+  Storing no bytes has no effect. A size that is too large shrinks at the first short page, unless an
+  invalidation overtakes it. So during such a reader's claim invalidations wait, and with them the replies
+  that need one.
 """
 
 from collections.abc import AsyncIterator, Callable

@@ -1,4 +1,4 @@
-"""Translates between keys and paths below `kv/` (docs/dev/design/kv-paths.md). Pure: it does not read the
+"""Translates between keys and paths below `kv/`. Pure: it does not read the
 store.
 
 A key is split at "/" into components; each component is a name, escaped where necessary. A directory is

@@ -1,4 +1,14 @@
-"""Decides which value an open file reads: the one that it has opened, until it begins again."""
+"""Decides which value an open file reads: the one that it has opened, until it begins again.
+
+A reader has direct I/O and its own value. The reader of a key takes the newest value after a lock, and when
+it reads offset 0 or its first offset again. It also goes on in a value that begins with its own. Once it has
+met the end, it goes on in any *edit*, a version whose ctime equals its mtime.
+
+A database locks one file and reads another, so it must see edits without a lock. Versions with the same
+attribute `origin` have no replacement between them. A reader that has ever seeked, or is open for writing,
+follows those at each read. With O_RDWR a seek takes the newest value, since another process may have emptied
+and refilled the file.
+"""
 
 import zlib
 from typing import Any, Final

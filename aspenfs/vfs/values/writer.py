@@ -1,4 +1,22 @@
-"""A whole value that is open for writing: when its draft begins, and when it is stored or dropped."""
+"""A whole value that is open for writing: when its draft begins, and when it is stored or dropped.
+
+1. O_TRUNC and ftruncate(2) to 0 begin a draft, and so does the first write after O_EXCL. Each change of a
+   draft checks the majority, the space, the size and the policies. A refusal drops the draft. A file with
+   O_RDWR that has written in place beyond offset 0 before any draft begins none: SQLite commits by truncating
+   its journal.
+2. The last FLUSH stores it. The kernel does not mark that one, so the mount searches `/proc/PID/fdinfo` of
+   the opener, the closer, the writers and their descendants for another descriptor. If `/proc` has no answer
+   within 1,024 files, the opener's FLUSH after a write counts. RELEASE stores what is left, and the tree's
+   next OPEN waits for that.
+3. A FLUSH by a process that a signal kills drops the draft, if that is the opener, a writer or a writer's
+   parent.
+4. The file's own fsync(2), lock and unlock store it, and so do a rename and a write in place. Another file's
+   fsync(2) or unlock only waits for it, since it may be half written.
+5. A key's timer counts ten steps of 0.1 s. A step in which the writer waits for the daemon does not count, so
+   a failover or a handover stores no part.
+6. A draft without a write yields to a later replacement. Otherwise `exec 9>f; flock 9; echo a >f` would end
+   empty.
+"""
 
 import os
 from collections.abc import AsyncIterator, Collection

@@ -1,6 +1,6 @@
 """A cluster in memory: real cores, disks that lose what is not synced, a network in the test's hand.
 
-Belongs here: what an owner of a core does (docs/dev/design/cluster.md), and no more. What must hold is in
+Belongs here: what an owner of a core does (docs/dev/design/consensus.md), and no more. What must hold is in
 `invariants.py`, called after every step. Nothing happens by itself: tests tick, deliver and sync, or let
 `settle` do so until nothing is left to do.
 """

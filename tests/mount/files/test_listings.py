@@ -143,7 +143,7 @@ def test_changes_by_the_command_line_show_in_kv(mount: Mount) -> None:
         descriptor = os.open(kv / top / "implicit", os.O_RDONLY)
         mount.aspen("kv", "delete", "--prefix", f"{top}/implicit/")
         assert shows(kv / top, [])
-        # docs/dev/design/kv-paths.md: until there is such a key again.
+        # An implicit directory is gone until there is such a key again.
         assert error(os.listdir, descriptor) == "ENOENT"
         os.close(descriptor)
     mount.aspen("kv", "put", f"{top}-beside", "x")

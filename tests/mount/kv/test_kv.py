@@ -13,7 +13,7 @@ from tests.support.mount.calls import EXCHANGE, NOREPLACE, error, renameat2
 from tests.support.mount.mounting import Mount
 
 MIB: Final = 1 << 20
-RENAME_KEYS_MAX: Final = 58  # docs/dev/design/kv-paths.md
+RENAME_KEYS_MAX: Final = 58  # as in features/kv/tree/rename.py
 Shell = Callable[[str], str]
 
 

@@ -18,7 +18,7 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.waiting import wait_for
 
 # Of the node that has a disk of its own, sparse. A node that is started again within two minutes collects no
-# chunk (docs/dev/design/chunk-replication.md), so under these faults the load leaves some 1 MiB/s of garbage.
+# chunk (docs/dev/design/chunks.md), so under these faults the load leaves some 1 MiB/s of garbage.
 DISK_BYTES: Final = 8 << 30
 _SLOW_ON_S, _SLOW_OFF_S = 0.08, 0.15
 

@@ -1,7 +1,8 @@
 """What a loss of power does to a log, done to that of a killed daemon: unsynced sectors are lost or garbage.
 
 Belongs here: reading the notes of `torn/sitecustomize.py`, spoiling what they call unsynced, and nothing
-else. Sectors of 512 bytes go whole; the synced part of a sector stays, as it would (docs/dev/design/wal.md).
+else. Sectors of 512 bytes go whole; the synced part of a sector stays, as it would
+(docs/dev/design/storage.md).
 """
 
 import os

@@ -5,6 +5,22 @@
 Each program is a process that repeats one step: it changes its object, syncs, and compares the object with
 what its calls allow. It goes on after an error. It prints JSON lines: ["ready"] after its first step,
 ["failed", a `Failure`] and ["wrong", text]. `takeovers.py` decides which failures a fault excuses.
+
+A program may see only these errors:
+
+- EIO after a restart or a crash: What is kept in memory: the draft of a secret, a push, the reader of a
+  topic's stream.
+- EIO after a crash: A change of a name or an append that was under way. It may have happened, once.
+- EIO after a crash: A write, fsync(2) or close(2) in `files/` of a cluster, and with `nowsync` a change of a
+  name. The object must then be as it was after one of the calls since the last sync.
+- ENOENT, EEXIST after a crash: With `nowsync` in a cluster, a change of a name whose last change was lost.
+  Other changes of names succeed after a loss, and the next sync must report it.
+- EIO after a crash: A call that two crashes have interrupted, and a topic's `publish` that was open and
+  written to.
+- ENOKEY after a crash: Secrets, which must be sealed until `unseal=` or the run opens them. After
+  `aspen restart` they must be open.
+- Any error after a crash: Locks and unlinked files in a cluster, if the pause may have outlasted the session
+  (10 s).
 """
 
 import contextlib

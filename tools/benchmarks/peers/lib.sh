@@ -6,7 +6,7 @@ die() { echo "$(basename "$0"): $*" >&2; exit 1; }
 
 need() {
     local c
-    for c in "$@"; do command -v "$c" >/dev/null || die "needs '$c' (see docs/dev/benchmarks.md)"; done
+    for c in "$@"; do command -v "$c" >/dev/null || die "needs '$c' (see docs/dev/testing.md)"; done
 }
 
 # until_ok SECONDS CMD...: repeat CMD until it succeeds

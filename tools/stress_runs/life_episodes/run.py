@@ -3,7 +3,7 @@
 A round has every chosen episode of use once, in an order that the seed decides, and after each a
 snapshot and an episode of administration. After every episode one mount is compared with the model, and the
 logs are read. A finding that leaves the cluster unusable ends it, and the run goes on with a new one.
-docs/dev/stress.md is the manual.
+docs/dev/testing.md is the manual.
 """
 
 import itertools

@@ -1,8 +1,27 @@
-"""Finds the owner of a stored name after renames, merges and deletions (docs/dev/design/identity.md).
+"""Finds the owner of a stored name after renames, merges and deletions.
 
 Whatever stores a name also stores a time. The name denotes the first entity or group that has given it up
 since then, or else whoever has it now. So one commit moves all rights of an owner, also those in snapshots
 and batch tokens, which nothing could rewrite. The rows are in clear, like all of `index.py`.
+
+From feature level 5, the commit that renames, merges or deletes an entity or group also stores the former
+name. Its time is later than `former-latest`, whatever the clock shows. These rows are never deleted.
+
+1. A repository's settings, and a token without `identity`, store `former-latest` as `named_ns`. What earlier
+   releases have stored counts as time 0, so the migration needs no pass that could be interrupted.
+2. A stored name denotes the first owner that has given it up after that time, or else whoever has it now.
+3. A name that was followed matches by id, so a host's user or group of the new name gains nothing. The next
+   write of the settings stores it as `NAME/ID`.
+4. Authors, reviews and LFS locks use their time of creation, and assignees that of their item's last event.
+   For these alone, the clocks of the nodes matter.
+5. A deletion also gives up `alias/NAME` for the entity's aliases in `unix` and `token` and for the id of an
+   AppRole. That revokes the tokens with these names, and keeps the id from being used again.
+6. A group also gives up `host/@NAME` if the serving host has such a group. Lists with that name then gain
+   `@unix:NAME`.
+7. A rename or merge also gives up `user/UID` for the local user of that name, who thereby stays with the
+   entity.
+8. Names that matter only to templates are given up as `used/NAME`, and aliases of `userpass` as
+   `used/ACCESSOR/KEY`. `identity/reused_names.py` withholds a template whose value anybody else has given up.
 """
 
 import re

@@ -1,7 +1,29 @@
 """Stores entities and groups. Each is one row, with its aliases and the ids of the groups that contain it.
 
-The other rows are empty: their names are an index, written in the same commit. docs/dev/design/identity.md
-lists them.
+The other rows are empty: their names are an index, written in the same commit.
+
+All are sealed rows with the storage id 6. Parts of names are percent-encoded. `KIND` is `entity` or `group`.
+
+- `KIND/ID`: JSON of `IdentitySubject`: name, policies, metadata, aliases, and the groups that contain it.
+- `name/ID/NAME`, `KIND-name/LOWER-CASE-NAME/ID`: empty, like all that follow.
+- `KIND-alias/ACCESSOR/KEY/ID`, `KIND-alias-id/ALIAS-ID/ID`: `KEY` is the alias in `unix` and `token`, else
+  its HMAC.
+- `KIND-alias-taken/ACCESSOR/KEY`: must be absent for a new alias, so two first logins make one entity.
+- `in/ID/GROUP`, `KIND-members/GROUP/ID`: a direct membership.
+- `account/ID/USER`, `disabled/ID`, `merged/FORMER-ID/ID`: the alias in `unix`; the state; where a merged
+  entity went.
+- `ssh-key/FINGERPRINT/ID`, `signature/ID/NAME<ADDRESS`: an SSH key of the entity; its name and address for
+  commits.
+- `former/NAME/TIME/ID`, `former-latest/TIME`: a former name of `ID`; the latest such time, in nanoseconds.
+- `changed`: rewritten by every change; its revision validates the caches.
+- `edited`: rewritten by every change but a login's, and compared by all.
+
+The index is in the names of rows, which are in clear. The forge works on a sealed node and resolves users
+without waiting, so it reads only these names. The price is that the disks show the names of entities and
+groups, and their members. The secrets engine grants policies only by the content of sealed rows.
+
+A change is one commit unless it has more than 120 rows, as for a group with many new members. Each commit
+leaves every entity consistent with its index, and repeating an interrupted change of members completes it.
 """
 
 import json

@@ -8,6 +8,14 @@ take rights away. There are none unless a local user can have a policy that deni
     s/d/policy/NAME    [[path, bits of capabilities], ...] of the rules for `AREAS`
     s/d/user/NAME      [uid, gid, policies, hosts] of a rule of auth/unix
     s/d/holder/ID      [policies, values of their templates] of a group, or an entity that can be a local user
+
+A change of a policy, rule or identity is answered after the copy is committed.
+
+Each unsealed node also repairs the copy within 2 s of a change, or of its unsealing. That covers a node that
+fails between the two commits, and changes through release 0.3.0.
+
+A copy in memory would be lost at a restart, and would miss later changes. Refusing local users while sealed
+would stop pushes and queues after each reboot.
 """
 
 from collections.abc import Callable, Iterator, Mapping

@@ -2,6 +2,12 @@
 
 They outlive the login that made them, so they get none of its policies. What they may do is decided at each
 use (`PolicyStore.acl`). The tuning of identity/ limits their life, and the caller checks who may make them.
+
+A personal token is an orphan with the fields `scope` and `maker_policies`, and the index row
+`personal/ENTITY/ID`. Its ACL is the intersection of three: the scope, the identity's current policies, and
+these together with those of the login that made it. The second lets it lose a right when its owner does. The
+third keeps a login's `deny`. A child token would expire with the login, and a policy for each scope would let
+people write policies.
 """
 
 from collections.abc import Mapping, Sequence

@@ -14,6 +14,10 @@ This is checked at each use, so a revocation takes effect before the rows are de
 
 A revocation deletes the token first, then its children and secret leases. If the node stops in between, the
 rows `ended/` and `orphaning/` record the remaining work, and `tidy` on any node completes it.
+
+A token has three fields that release 0.2.0 cannot read, so they are stored only if set, which needs feature
+level 4: `login` (what a renewal checks), `identity` (the entity's id) and `creator` (another entity that
+disables it). The older field `entity` is a name. Policies of identities are never copied into a token.
 """
 
 import json

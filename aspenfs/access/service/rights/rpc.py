@@ -4,6 +4,11 @@ They decide nothing themselves: they put each credential (`credentials.py`) befo
 Only a member knows its own users and groups, so `access.who` sends this request to the others:
 
     access.users   the path   ->   [the allowed rows of its local users, notes]
+
+    access.who, access.show, access.check
+        params  path; name; name, action, path
+        items   nil each second
+        result  what the commands print with `--json`
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -2,6 +2,10 @@
 
 The members' port takes a certificate in the handshake as a node's, so a client shows its own afterwards.
 Import this module late: it loads an X.509 library.
+
+LOGIN and ATTACH carry a client's chain, and a signature over `aspenfs client login 1`, a zero byte and the
+connection's first Finished message from the client. That covers the member's certificate and both ends'
+random values, so it cannot be replayed or relayed. A chain whose signature is wrong counts as none.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """The calls and notices between a client and a member, their limits, and the check of a call's arguments.
 
-docs/dev/design/clients.md describes them. The frames are those of `cluster/peers/frames.py`. A client is not
-trusted, so `check_call` accepts only what a kernel could have sent; a member is trusted.
+docs/dev/design/clients.md describes the protocol. The frames are those of `cluster/peers/frames.py`. A client
+is not trusted, so `check_call` accepts only what a kernel could have sent; a member is trusted.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,6 +1,20 @@
 """The token of a client that logs in: gets it, says when the next login is due, and revokes it.
 
 The member renews the token. `link.py` chooses the member, and calls these methods.
+
+A session belongs to a client's id and to the *holder* of its token: the token's entity, or else the token
+itself. So it outlasts a token.
+
+1. LOGIN has the client's id, the export, the method's type and mount, the role and the proof. The member
+   sends it through `AccessCore.request` with the client's address, and revokes a token that the export would
+   not admit.
+2. It answers with the token and its TTL. If that id and holder have a connected session, the session has the
+   new token from now on, also for its open secrets. The client revokes the former one by LOGOUT two seconds
+   later.
+3. After each renewal a notice gives the time that is left. The client logs in again at a third of the first
+   TTL.
+4. If the token of such a client expires or is revoked, the member says GOODBYE and keeps the session. The
+   client's next ATTACH is refused; it logs in, and resumes the session.
 """
 
 import logging

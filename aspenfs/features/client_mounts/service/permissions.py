@@ -3,6 +3,11 @@
 A call is that of its export's user, who has no supplementary group, unless the export trusts the user that
 the call names. Below a writable path the owner of an inode passes every check of its mode, since it may
 change the mode anyway.
+
+If the export trusts users, opens, opendirs and changes carry the uid and groups of their process. Lookups
+carry none: the kernel shares names between users, and drops one with the mounts below it if a lookup is
+refused. Nor do the later pages of a listing, watches and reopened files. These pass if they would for any
+user that the client may name.
 """
 
 import os

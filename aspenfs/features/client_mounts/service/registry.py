@@ -7,6 +7,11 @@ A token is admitted to an export if its policies allow `read` on `exports/NAME`.
 `export-NAME` that allows that, and the export's secrets. So a token from any auth method can get it. The
 policy's first line has a checksum of the rest: one that somebody wrote or edited is never replaced or
 deleted.
+
+A rotation with an overlap gives a client's old token an explicit maximum TTL, and makes it a child of the new
+one. So members of any release let it expire in time, and revoke it with the new one. Both have the client's
+first accessor as their holder. A client that finds the new token in its file has a member check it, and then
+resumes its session with it.
 """
 
 import hashlib

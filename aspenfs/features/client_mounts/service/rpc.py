@@ -1,5 +1,24 @@
 """The methods `export.*` and `client.*` of the control socket, and the requests that they send to the other
 members (docs/dev/design/clients.md).
+
+    export.create
+        params  name, paths: [[path, writable]], user: [uid, gid] or nil, cached_reads, outage_reads_s,
+                replace; unless that, as `client.add`
+        result  {export: {name, paths, uid, gid}}, and the result of `client.add`
+    export.list, export.delete
+        params  none; name
+        result  exports, each with the names of its `clients`; the names of the revoked clients
+    client.add
+        params  name: of the export, client, ttl_s, addresses: to pin it to
+        result  {client, credentials, accessor, ttl_s, addresses, began, has_locks, is_capped}
+    client.rotate
+        params  client, ttl_s, addresses, overlap_s: 0 revokes the old token at once
+        result  as `client.add`, and `export`
+    client.list, client.evict
+        params  none; name: of a client, or the id of a session
+        result  {sessions, silent: members that gave no answer}; the list also has `clients`
+    client.revoke
+        params  name
 """
 
 from collections.abc import Mapping

@@ -2,7 +2,7 @@
 
 The client names each watch by a *key* of its own. Where changes do not tell the whole story, as when the
 inode is removed, moved or given another mode, the watch is *dropped*: the client asks for it again, which
-checks its rights anew, and compares. docs/dev/design/inotify.md has the design.
+checks its rights anew, and compares.
 """
 
 import stat

@@ -2,7 +2,12 @@
 
 A *confirmation* says that the member has sent the notices of all changes before some time. An answer that no
 notice has superseded was true then, and may be used until that time is a second ago. Every client does so for
-names and attributes. The export decides about the rest (docs/dev/design/clients.md). All of it is in memory.
+names and attributes. The export decides about the rest. All of it is in memory.
+
+Without `--cached-reads`, a LOOKUP is answered from the cache only if the kernel could have had the name
+itself, so that the open which follows has it checked. That excludes absent names, symbolic links and repeated
+walks. Below a writable path it also excludes mkdir(2), O_EXCL and their like, whose EEXIST must be current;
+only `/proc/PID/syscall` tells them apart.
 """
 
 import math

@@ -2,6 +2,21 @@
 
 docs/dev/design/clients.md, "Recovery", has the steps. The connection may end at any await, and the next one
 then begins again.
+
+A client keeps up to 32 MiB of writes to `files/`. It calls `commit` after 8 MiB, within a second of a write,
+and before its own restart. An open that creates or truncates a file waits for its commit, as in NFS, because
+a lost inode cannot be replayed. Before each write the member reports the file's ctime and size, and before
+each transaction the next ctime. The ctime from `settle` then shows which writes have landed, and among
+appends the size does. One that was never reported is another change, and the writes count as lost.
+
+Without a receipt, a truncation is repeated only if its file is absent or has the ctime from before the call.
+An open with O_TRUNC that finds the file empty opens it as it is. All others give EIO.
+
+With the ability `drafts`, the answers to `open`, `create` and `fsync` have the draft and the version that it
+is based on. The client applies each answered change to this copy, which a handover passes on outside the
+ledger. `restore_draft` checks the policies as a creation does, and stores nothing. The client drops the copy
+after a failed change, an `fsync` in doubt, a refused token or a narrowing. A sealed member begins no call of
+a session with a draft, and sends its client away.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The keys and values in which files/ is stored, byte by byte (docs/dev/design/key-layout.md).
+"""The keys and values in which files/ is stored, byte by byte (docs/dev/design/files.md).
 
     f/i <id>            inode     struct INODE, ending in the 6-byte delegation id; then a symlink's target
     f/d <parent> name   dirent    child id u64, type u8 (mode >> 12)

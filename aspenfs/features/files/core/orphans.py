@@ -1,7 +1,7 @@
 """Orphans: inodes that lost their last name while a process on any node may still use them.
 
 On a single node only this mount can have a file open, so the last unlink can check whether it is in use. In a
-cluster the inode always becomes an orphan first, and these rules delete it (docs/dev/design/orphans.md):
+cluster the inode always becomes an orphan first, and these rules delete it (docs/dev/design/files.md):
 
 1. A node that applies the unlink records the orphan. It may still open it for a moment: a lookup of the old
    name may be in flight, and a rename must look atomic to that lookup.

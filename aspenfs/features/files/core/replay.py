@@ -1,8 +1,21 @@
 """Keeps small writes in the ledger until their commit, and writes them again after a loss.
 
 A database reads its pages back long before it syncs them, and would build on a file that has silently gone
-back in time. The loss is reported all the same, since a replay is not always possible
-(docs/dev/design/writes.md). `features/files/tree/write_barrier.py` chooses the writes, and makes calls wait.
+back in time. The loss is reported all the same, since a replay is not always possible.
+`features/files/tree/write_barrier.py` chooses the writes, and makes calls wait.
+
+Some writes are not replayed, for these reasons:
+
+- Writes through O_WRONLY, or larger than 64 KiB: these are streams, which the copy would slow.
+- Appends: they may have been committed, and would happen twice.
+- Writes under a lock of that file: another host may have the lock by now.
+- Writes of clients, and with `nowsync`: a client replays its own; `nowsync` promises the order of all
+  changes.
+- Writes next to an uncommitted change of another kind, such as O_TRUNC or chmod: they must not land without
+  it.
+- A file with a ctime that this host has not given it; each transaction checks that: another host has changed
+  it.
+- Anything, if there is no majority or a second loss comes first: calls would wait without a bound.
 """
 
 from collections import deque

@@ -2,6 +2,31 @@
 
 This module checks parameters and builds replies. Long work sends an empty item each second, so that the
 client does not time out.
+
+    quota.set
+        params  path: bytes, from `files` on; bytes, inodes: 0 = no limit, nil = unchanged
+        items   {} each second of long work, as in the following
+        result  {path, bytes, bytes_max, inodes, inodes_max}
+    quota.list
+        items   as the result of `quota.set`
+        result  {counting}
+    quota.remove
+        params  path
+        result  nil
+    trash.keep
+        params  retention_ms: 0 = off, nil = unchanged
+        result  {retention_ms}
+    trash.list
+        params  path, since_ms: both optional
+        items   {path, id, removed_ns, expires_ns, replaced, mode, uid, gid, size}
+        result  {retention_ms}
+    trash.restore
+        params  path; optional: to, id, since_ms, dry_run, names
+        items   {path, reason}: skipped; with `names`, {path}: restored
+        result  {restored, left}
+    trash.empty
+        params  path, older_ms: both optional
+        result  {deleted}
 """
 
 from collections.abc import Awaitable, Callable

@@ -1,6 +1,27 @@
 """Open regular files of files/: reads, writes, and the count of handles for each inode.
 
 What a call waits for is in `write_barrier.py`; names and attributes are in `tree.py`.
+
+Another node may have changed what the kernel has cached, so three things are decided here:
+
+1. Appends get their position from the size that the transaction compares, never from the kernel's idea of the
+   end. Files opened with O_WRONLY|O_APPEND bypass the page cache, which would split a write at the end of a
+   page. The raw request tells an append from a page of a mapping (`fuse/tap.py`).
+2. Set-user-ID, set-group-ID and capabilities are removed before another user's data arrives. Linux removes
+   them itself before it writes to its pages, but by the mode that it has cached. For a write past the page
+   cache (appends, `strict`) it only reports that the writer lacks CAP_FSETID (FUSE_WRITE_KILL_SUIDGID).
+   Another node may have set the mode since. So each write by a user other than root, or past the page cache,
+   checks the row first (`OpenFiles.before_write`; the writer's uid comes from the raw request). If there is
+   something to remove, that is a transaction of its own, which precedes the data in the log. A process that
+   executes the file later opens it first, and never sees the new data with the old privileges. If another
+   node holds the file, it is recalled before the check. As in Linux, set-group-ID stays only if the group may
+   not execute the file and the writer belongs to the group.
+3. Permission to change an open file. For chmod, chown, utimensat and access control lists, Linux compares the
+   caller with the owner and group in its cached inode, and does not refresh them through a descriptor,
+   however long ago another node changed them. So each change is checked again against the stored row
+   (`check_change` in `vfs/permissions.py`), for files in the transaction itself: the former owner gets EPERM.
+   The new owner gets EPERM through a descriptor opened before the chown, until a process on that node looks
+   the file up by name.
 """
 
 import os

@@ -1,7 +1,15 @@
-"""Identifies the process that removes a name, to record it in the trash item (docs/dev/design/trash.md).
+"""Identifies the process that removes a name, to record it in the trash item.
 
 While the trash is off, nothing is recorded or read. `features/files/core/trash/removals.py` groups items by
 their remover.
+
+A remover is 0 if it is unknown. Otherwise its bits are:
+
+- 8 to 63: a hash of the mount and the process id. An `rm`, `rmdir` or `unlink` that `find`, `xargs`,
+  `parallel`, `fd` or `bfs` started, through at most two shells, has the id of that program.
+- 1: *command*: it is one of those programs.
+- 0: *writer*: it had created the inode or opened it for writing. A mount remembers that for its last 16,384
+  such inodes.
 """
 
 import hashlib

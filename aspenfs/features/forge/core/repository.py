@@ -217,7 +217,7 @@ class Repository:
             raise errors.NotFound(f"{name.hex()} is gone")
         return self.git_objects.content(name, stored)
 
-    # --- relying on objects while they are collected (docs/dev/design/forge-collection.md) ---
+    # --- relying on objects while they are collected (docs/dev/design/forge.md) ---
 
     async def hold(self, name: bytes) -> Compare | None:
         """Returns a compare that the object is still stored, for a ref update; None if it is missing."""

@@ -21,12 +21,12 @@ PART: Final = KEYSPACE + b"q"  # id, name of a pack or object, number -> time, d
 COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
 MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
 GIT_CONFIG: Final = KEYSPACE + b"G"  # id, uid -> the user's own part of `config`
-# Git LFS: docs/dev/design/forge-lfs.md.
+# Git LFS: docs/dev/design/forge.md.
 LFS_OBJECT: Final = KEYSPACE + b"L"  # id, oid -> LfsObject
 LFS_PART: Final = KEYSPACE + b"Q"  # id, upload, number -> digests
 LFS_UPLOAD: Final = KEYSPACE + b"U"  # id, upload -> time, while its parts belong to no object
 LFS_LOCK: Final = KEYSPACE + b"K"  # id, hash of a path -> LfsLock
-# Issues and patches: docs/dev/design/forge-tracker.md.
+# Issues and patches: docs/dev/design/forge.md.
 COUNTS: Final = KEYSPACE + b"t"  # id -> the last number given, and how many items each listing has
 ITEM: Final = KEYSPACE + b"i"  # id, number -> an issue or patch
 BODY: Final = KEYSPACE + b"d"  # id, number -> its description
@@ -37,7 +37,7 @@ LISTED: Final = KEYSPACE + b"x"  # id, kind and state, number -> nothing
 MARK: Final = KEYSPACE + b"b"  # id, branch, mark, number of an open patch -> nothing
 THREAD: Final = KEYSPACE + b"T"  # id, number, number of a thread -> its line, and who has resolved it
 CHECKS: Final = KEYSPACE + b"k"  # id, commit -> results of checks
-IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: docs/dev/design/forge-import.md
+IMPORT: Final = KEYSPACE + b"I"  # id, ... -> what was last imported: `tracker/importer.py`
 _TRACKER: Final = (LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, IMPORT, THREAD, CHECKS)
 # The rows of a repository, many of each kind, that name no chunks.
 PLAIN: Final = (REF, REFLOG, GIT_CONFIG, *_TRACKER)

@@ -1,6 +1,6 @@
 """Garbage collection: rewrites a repository's packs without the objects that have long been unreachable.
 
-docs/dev/design/forge-collection.md describes the steps, and why pushes can continue meanwhile.
+docs/dev/design/forge.md describes the steps, and why pushes can continue meanwhile.
 """
 
 import logging

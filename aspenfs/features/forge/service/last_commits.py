@@ -1,4 +1,4 @@
-"""Finds the commit that last changed each entry of a directory (docs/dev/design/forge-pages.md).
+"""Finds the commit that last changed each entry of a directory.
 
 A short walk in the daemon usually meets a commit whose result is cached. What it leaves open, one `git log`
 finds in the background.

@@ -2,6 +2,8 @@
 
 `git index-pack` checks the pack's checksum, inflates each object and builds the index. On a host without git,
 dulwich does the same. Both run in a subprocess with resource limits; a small pack needs neither.
+
+Only git detects crafted SHA-1 collisions; small packs, loose objects and dulwich use plain SHA-1.
 """
 
 import os

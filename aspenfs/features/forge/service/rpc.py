@@ -1,4 +1,12 @@
-"""The control methods behind `aspen forge`: create, list, change, rename, delete, gc, fsck, mirror, token."""
+"""The control methods behind `aspen forge`: create, list, change, rename, delete, gc, fsck, mirror, token.
+
+One of the methods makes tokens:
+
+    forge.token
+        params  name, read, write, checks, ttl
+        result  {auth, warnings}, as of `auth/token/create`; one transaction stores the token, its policy and
+                its role
+"""
 
 import os
 import shlex

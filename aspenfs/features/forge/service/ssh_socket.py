@@ -2,6 +2,21 @@
 
 That account can name any key, so it is chosen on each host, and kept in the state directory, not in the
 replicated state. What is said on the socket is in `web/ssh/`.
+
+A login has three steps:
+
+1. sshd runs the relay as AuthorizedKeysCommand with the offered key. For a stored key or a valid certificate,
+   the daemon answers with a line of `authorized_keys`. This needs no majority, and for a key no open secrets,
+   so that the session can say what is wrong.
+2. sshd verifies the client's signature, and runs the relay as ForceCommand. The relay reads the key from
+   `SSH_USER_AUTH`, so nothing that a client chooses is ever part of a command line.
+3. The daemon identifies the key, or verifies the certificate itself, and looks the command up in its table.
+   It identifies the key again before each request of the session.
+
+The relay sends a u32 length and six fields with NUL between them: `1`, `lookup` or `session`, the key in
+base64, `SSH_CONNECTION`, `GIT_PROTOCOL` and `SSH_ORIGINAL_COMMAND`. Its stdin follows as it is. The daemon
+sends frames of a u8 and a u32: 1 or 2 and a length before bytes for stdout or stderr, and at the end 0 and
+the exit code. Integers are big-endian.
 """
 
 import json

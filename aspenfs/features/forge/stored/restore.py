@@ -1,4 +1,14 @@
-"""Restores a path of forge/: repositories that are missing as copies, and refs by the usual update."""
+"""Restores a path of forge/: repositories that are missing as copies, and refs by the usual update.
+
+- Refs are restored by `change_refs`. Before that, git packs the objects that they lack, and the pack is
+  stored as that of a push is, which makes it safe beside a collection. Taking the snapshot's packs instead
+  would bring back objects that were dropped on purpose, and could not be done in one transaction.
+- A whole repository is a copy of its rows under a new id, since hosts keep state by id. It keeps its time of
+  creation, by which later diffs and restores recognise it. Until the last transaction it has no name and
+  counts as deleted, so its rows cause no events. Each transaction compares its settings and puts the time
+  into them; after five minutes without one, the forge's maintenance changes the settings and removes the
+  rows.
+"""
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping

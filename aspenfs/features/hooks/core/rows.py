@@ -1,4 +1,4 @@
-"""The keys and values of hooks, in the keyspace `h/` (docs/dev/design/hooks.md). Their cursors are rows of
+"""The keys and values of hooks, in the keyspace `h/` (docs/dev/design/events.md). Their cursors are rows of
 the event stream.
 """
 

@@ -1,8 +1,19 @@
-"""The forward handler: sends events to a topic of another cluster, over mutual TLS
-(docs/dev/design/hooks.md).
+"""The forward handler: sends events to a topic of another cluster, over mutual TLS.
 
 The ticket holds the CAs of that cluster, and a key with a self-signed certificate. No cluster's CA has signed
 it, so only `forward_receiver.py` accepts it, by comparing its bytes.
+
+A ticket is `aspenforward1-` and base64url of zlib of the msgpack array [addresses, the receiver's CAs in DER,
+a new key and its self-signed certificate in PEM]. The receiver stores only the certificate.
+
+1. The sender connects by TLS 1.3, and verifies the node's certificate by the CAs of the ticket. The receiver
+   requires a certificate, and trusts those of its tickets alone.
+2. The sender sends {forward: 1, series, event}, framed as on the control socket.
+3. After a barrier, the receiver looks for an unexpired ticket with exactly that certificate. It refuses
+   events of its own cluster and of a newer schema.
+4. It publishes the event with the header `aspen-ticket`, and answers {committed: true}; step 2 may follow
+   again. Or it answers {error} and closes. The header is the receiver's own; the event's `source` is the
+   sender's claim.
 """
 
 import base64

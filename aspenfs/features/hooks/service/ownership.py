@@ -3,6 +3,9 @@
 A node that owns hooks rewrites its row every BEAT_S. The other nodes measure its silence on their own clocks,
 and take over after SILENCE_S. The owner ends its handlers earlier: TRUST_S after it began its last committed
 heartbeat. A node alone needs no heartbeat, and writes none.
+
+A store lease would do the same, but its expiry would be an event of the stream, and a restarted node would
+have to wait for it.
 """
 
 import math

@@ -1,4 +1,40 @@
-"""The methods `hook.*` of the control socket (docs/dev/design/hooks.md)."""
+"""The methods `hook.*` of the control socket.
+
+hook.put
+    params  name, text
+    result  whether it is new
+hook.get, hook.remove
+    params  name
+    result  the text; nil
+hook.list
+    result  [{name, handler, state, node, cursor, delivered, failed, dead, gaps, busy_ms, error, refusals,
+            lag_ms, standbys: [node], no_standbys: {node: reason}}]
+hook.pause
+    params  name, paused
+    result  nil
+hook.replay
+    params  name, revision
+    result  nil; errors Compacted, FutureRevision
+hook.history, hook.dead
+    params  name
+    items   the rows
+    result  nil
+hook.redrive, hook.discard
+    params  name
+    result  the number of dead letters
+hook.dry_run
+    params  text, revision, limit
+    items   events as JSON
+    result  {refusal: of this node, or nil}
+hook.ticket.create
+    params  name, topic, addresses, ttl
+    result  {ticket, addresses}
+hook.ticket.list
+    result  [{name, topic, created_ns, expires_ns}]
+hook.ticket.revoke
+    params  name
+    result  nil
+"""
 
 import json
 from collections.abc import Mapping

@@ -6,6 +6,11 @@ creation, so their numbers come from a local counter. A *provisional* file (`pro
 before its creation, so that is derived from an attribute.
 
 The table also describes its inodes for the daemon's successor, and adopts those of the previous daemon.
+
+A file's number is `create_revision << 7 | ordinal` (47 bits), the same on every node.
+
+A key that was created with its first value has the attribute `opened`, the time of that open(2). Its number
+is 46 bits of a hash of this time and the key, with bit 46 set.
 """
 
 import hashlib

@@ -258,7 +258,7 @@ class KeySpace:
         """
         found = self.try_child(parent, name)
         if found is None:
-            raise errors.InvalidArgument(f"{name!r} is not the name of a key (docs/dev/design/kv-paths.md)")
+            raise errors.InvalidArgument(f"{name!r} is not the name of a key (docs/reference/kv.md)")
         return found
 
     def marker(self, prefix: bytes) -> Record | None:

@@ -3,7 +3,10 @@
 The kernel checks the modes and owners that this tree reports, and cannot be asked about a key that is gone or
 about another process. So its rules (`host/local_user.py`) are applied here to the same attributes. Keys have
 no ACLs. A disabled identity and a `deny` on keys/ come first.
-See docs/dev/design/control-socket.md, "The users' socket".
+
+Markers have no history, so the node remembers the last 10,000 changes of directories' modes and owners. A
+version of a key is shown if its path was open then, and is open now. Before the remembered changes, a
+directory that already existed is judged by its oldest known mode; for any other the answer is `Compacted`.
 """
 
 import os

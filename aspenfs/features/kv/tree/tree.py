@@ -2,7 +2,7 @@
 
 It dispatches the tree's operations to `namespace.py` and `rename.py` (names), `open_file.py` (contents),
 `listing.py` (directories), `invalidations.py` (changes made elsewhere) and `takeover.py`. All share one
-`KeySpace`. The rules that a user sees are in docs/dev/design/kv-paths.md.
+`KeySpace`.
 
 These modules await only transactions, so everything read between two transactions is one state of the store.
 """

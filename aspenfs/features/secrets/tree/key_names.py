@@ -1,7 +1,7 @@
 """The file names of keys below secrets/keys/.
 
 A component of a key that can be a file name stands for itself, even with a "%" in it. Every other one has the
-name that it has in kv/ (docs/dev/design/kv-paths.md), and so has one that looks like such a name. Bytes that
+name that it has in kv/ (`vfs/values/paths.py`), and so has one that looks like such a name. Bytes that
 are not UTF-8 are surrogates in a path.
 """
 

@@ -10,6 +10,13 @@ The kernel caches no content and no names, and attributes only briefly. Each ope
 the calling user again. While this node is sealed, everything except sys/ fails with ENOKEY.
 
 For the daemon's successor, the ledger gets each inode's path and user, and never a value (`readers.py`).
+
+Each user has separate inodes below `secrets/`, one for each path, uid and gid. The kernel compares the mode
+of an inode with the caller, so two users who open one secret at the same moment must not share an inode.
+
+An error from LOOKUP makes the kernel drop the name, and detach the mounts below it. So a sealed node answers
+a LOOKUP in `secrets/` itself with the inode that this user already has, without attributes and uncached. The
+GETATTR that the kernel sends before any use of that directory gives ENOKEY.
 """
 
 import logging

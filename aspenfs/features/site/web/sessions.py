@@ -3,6 +3,18 @@
 Browsers send a cookie to every port of a host, and a token may give access to secrets. Once encrypted, it is
 valid only for the pages. Every unsealed node can decrypt it, so nothing is stored, and sessions survive
 restarts.
+
+The cookie's value is base64url of the keyring's term (u32), a random salt (24 bytes), the expiry in seconds
+(u64), and the token under AES-256-GCM. Integers are big-endian; the first three fields are the associated
+data. The key is HMAC-SHA256 of `aspenfs pages session 1` and the salt, under the current term's row key for a
+salt of zeros. It encrypts one text, so the nonce is zero.
+
+If the sign-in has made the token by a login, a zero byte precedes it, and signing out revokes it.
+
+A sign-in by OIDC sets a second cookie for ten minutes, whose name ends in `-login`. It has a random
+`client_nonce`, and the address to return to. The callback is refused without it, so a link cannot sign a
+visitor in as somebody else. The browser goes to the provider by a Refresh header, because the CSP's
+`form-action` also forbids redirects.
 """
 
 import base64

@@ -1,4 +1,29 @@
-"""The methods `snapshot.*` and `pruning.resume` of the control socket (docs/dev/design/control-socket.md)."""
+"""The methods `snapshot.*` and `pruning.resume` of the control socket (docs/dev/design/control-socket.md).
+
+snapshot.create
+    params  name: optional
+    result  {name, revision, time_ns, period}
+snapshot.list
+    params  space: whether to count it
+    items   {entries, done, bytes} during long work, as in the following
+    result  {snapshots: as above, with own_bytes; total_bytes}
+snapshot.delete
+    params  names, or all
+    result  {deleted: names}
+snapshot.diff
+    params  name; optional: later, path
+    items   entries of {action, path, old_path}
+    result  {from, to}
+snapshot.restore
+    params  name, path; optional: to, overwrite, delete, dry_run, verbose
+    items   entries of {action, path, reason}
+    result  {snapshot, counts, bytes}
+snapshot.schedule
+    params  schedule: as the command takes it, nil = unchanged
+    result  {periods, no_longer_expiring, pruning_paused}
+pruning.resume
+    result  {resumed: whether it was paused}
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar

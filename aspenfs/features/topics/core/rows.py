@@ -1,5 +1,5 @@
 """The keys and values of topics, in the keyspace `q/`, and functions that read them
-(docs/dev/design/topics.md).
+(docs/dev/design/events.md).
 
 `requests.py` changes them.
 """

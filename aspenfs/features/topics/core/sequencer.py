@@ -2,7 +2,7 @@
 
 Every node has a sequencer, but only the leader's receives batches, so that no two compete. That is for speed
 only: each transaction compares the clock row, so two sequencers at once are safe. The results of a batch are
-stored with its changes, and a repeated batch gets the stored results (docs/dev/design/topics.md).
+stored with its changes, and a repeated batch gets the stored results (docs/dev/design/events.md).
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,13 @@ them.
 
 The list is in memory and only saves a commit: a consumer that is missing from it requests its messages
 itself. The consumers' side is in `long_poll.py`.
+
+A call of `receive` is a *waiter*. Its leases carry its random id, and it finds them in the row of its group,
+so a change of leader loses none.
+
+A node that fails can still get leases for 300 ms. They run until their timeout, like those that it held
+before. So this list makes only first deliveries, and none if the group allows only one: such a lease never
+makes a dead letter.
 """
 
 from collections import OrderedDict

@@ -1,7 +1,57 @@
-"""The methods `topic.*` of the control socket (docs/dev/design/topics.md).
+"""The methods `topic.*` of the control socket.
 
 Most call the method of `Topics` with the same parameters, which checks their values. This module checks the
 names of parameters, and converts messages to and from their wire form.
+
+All methods but `topic.list` and `topic.download` take `topic`. A publish may still take effect after it is
+cancelled or its connection ends. A larger publish may have to store chunks first. Its connection reads no
+further request until it is answered, so publishes keep their order. A `producer`'s numbers may have gaps: a
+refused batch gets `Stale` if it is sent again after a later one.
+
+    topic.create, topic.configure
+        params  partitions (create only), max_age_ms, max_messages, max_bytes, publishers, consumers (lists of
+                `uid:N`, `gid:N`, `all`)
+    topic.delete
+    topic.show, topic.list, topic.groups
+        params  group (optional, for groups)
+        answer  what the commands print with `--json`; as items for the last two
+    topic.publish
+        params  messages: [{payload, key, headers, upload}], producer, sequence
+        answer  {places: [partition, offset] for each, or nil if an older batch had it; repeated: how many
+                were skipped}
+    topic.upload
+        params  data (1 MiB, the last part less), upload, offset
+        answer  the upload's id, for a message with an empty payload
+    topic.download
+        params  upload
+        answer  items: the parts
+    topic.read
+        params  offsets (one or nil for each partition), limit, wait_ms, id (of the topic, optional)
+        answer  [{partition, offset, time_ns, key, headers, size, payload, upload}]
+    topic.create_group, topic.configure_group
+        params  group, timeout_ms, max_deliveries; mode and from_end (create only)
+    topic.delete_group, topic.redrive
+        params  group
+        answer  nil; the number of messages
+    topic.seek
+        params  group, to (an offset, `start` or `end`), partition (optional)
+        answer  [{partition, from, to}]
+    topic.report_gap
+        params  group
+        answer  the number of messages that retention took from the group since the last report
+    topic.join
+        params  group, name
+        answer  the member's number
+    topic.heartbeat, topic.leave
+        params  group, member
+        answer  the generation, or `Stale` if fenced; nil
+    topic.receive
+        params  group, limit, wait_ms (up to 60,000), member
+        answer  items: messages, with id, attempt and token; then {gap} if `topic.report_gap` has one, else
+                nil
+    topic.ack, topic.nack, topic.extend
+        params  group, ids; delay_ms (nack only)
+        answer  the ids that were refused
 """
 
 import heapq

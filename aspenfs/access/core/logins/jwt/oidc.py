@@ -3,7 +3,17 @@
 A login that has begun is stored nowhere. All that its callback needs is encrypted into the parameter `state`,
 so any node can finish it, and a stranger who begins logins uses no memory and writes no row. A login that
 succeeds leaves a row until its state expires, so that the state is good once.
-`docs/dev/design/jwt.md` has the formats.
+
+    seed         24 random bytes
+    derive(p)    HMAC-SHA256(key, p | 00 | seed)
+    state        base64url(seed | AES-256-GCM(derive("state"), nonce 0, plaintext, associated data))
+    plaintext    JSON [role, redirect URI, expiry in seconds]
+    associated   JSON [oidc_discovery_url, oidc_client_id, client nonce]
+    nonce        base64url(derive("nonce"))
+    verifier     base64url(derive("verifier"))
+
+The mount's row `key` has 32 random bytes. A used state leaves the empty row `used/EXPIRY-SEED`, with the
+expiry in seconds as 12 digits and the seed in hex.
 """
 
 import base64

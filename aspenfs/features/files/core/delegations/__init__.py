@@ -1,3 +1,3 @@
 """Delegations, which let one node change some inodes and reply before the commit
-(docs/dev/design/delegations.md).
+(docs/dev/design/writes.md).
 """

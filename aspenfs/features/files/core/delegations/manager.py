@@ -6,8 +6,24 @@ all of its inodes; then it is accepted at once and committed later in a batch
 (`state_machine/speculative/writes.py`). Any other transaction recalls its inodes from their holders, waits
 for its commit, and may acquire free inodes on the way.
 
-Only this module records which inodes have uncommitted changes on this node. The protocol and the states of an
-inode are in docs/dev/design/delegations.md.
+Only this module records which inodes have uncommitted changes on this node. The invariants are in
+docs/dev/design/writes.md.
+
+A transaction that is not covered takes these steps:
+
+1. Its inodes become *in flight* (`InflightInodes`). While they are, other changes of them are proposed too.
+2. It waits for the commit of the work accepted on its inodes; with `nowsync`, of all accepted work. If that
+   work is lost, the transaction fails too.
+3. It recalls the inodes that other nodes hold.
+4. If a compared revision or delegation id has changed meanwhile, it fails without a proposal, and its caller
+   reads again.
+5. It gets a compare of each inode's delegation id, and operations that acquire free inodes.
+6. Its inodes are in flight until it is applied. After a timeout or an interruption they stay in flight until
+   a later proposal of this node is applied, because the first may still take effect.
+
+Never covered are: moving a directory to another parent (`f/r`), the first link to an O_TMPFILE file, deleting
+orphans, locks, sessions, and a transaction that names a chunk which this node lacks, or for which no majority
+has room.
 """
 
 from collections import Counter

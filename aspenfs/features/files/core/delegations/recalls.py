@@ -1,6 +1,6 @@
 """Recalls inodes that another node holds under a delegation.
 
-A node tries three things in turn (docs/dev/design/delegations.md, "Recall"):
+A node tries three things in turn:
 
 1. A request to the holder: to release the inodes or, for a read, to commit its changes to them.
 2. A flag in the grant. It reaches a holder that still follows the log, which then ends the grant.

@@ -2,7 +2,7 @@
 
 A usage row is a counter that all nodes add to, so reads show it without this node's uncommitted changes. This
 module keeps the sum of those changes and bounds it, because other nodes cannot see it
-(docs/dev/design/quotas.md).
+(docs/dev/design/files.md).
 """
 
 from collections import deque

@@ -1,5 +1,5 @@
 """Checks the invariants of quotas for `features/files/core/check.py`: each inode has its directory's tag, and
-each usage is the exact sum (docs/dev/design/quotas.md).
+each usage is the exact sum (docs/dev/design/files.md).
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Setting and removing quotas, and the walk that tags the trees below them (docs/dev/design/quotas.md).
+"""Setting and removing quotas, and the walk that tags the trees below them.
 
 The walk's queue is in the store: a *pending* row for each directory whose entries may lack its tag. So any
 node can go on after a crash, and several may walk at once.

@@ -1,4 +1,4 @@
-"""The stored rows of quotas, and the quota tag in an inode (docs/dev/design/quotas.md).
+"""The stored rows of quotas, and the quota tag in an inode (docs/dev/design/files.md).
 
 A quota is identified by the inode number of its directory. An inode's *tag* is the quota that it is charged
 to, or 0. Limits are enforced in `accounting.py`; tags are changed in `tags.py`.

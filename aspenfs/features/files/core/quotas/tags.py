@@ -2,7 +2,7 @@
 border.
 
 Each transaction that gives an inode a name also gives it the directory's tag. So the walk that tags a tree
-(`manager.py`) misses nothing, whatever is renamed meanwhile. See docs/dev/design/quotas.md.
+(`manager.py`) misses nothing, whatever is renamed meanwhile.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Sets the trash's retention, and lists, empties and expires its items (docs/dev/design/trash.md).
+"""Sets the trash's retention, and lists, empties and expires its items.
 
 A file whose last item is deleted becomes an orphan again, and `features/files/core/orphans.py` deletes it.
 `Namespace.drop_name` creates items; `restore.py` restores them.

@@ -1,9 +1,27 @@
-"""Groups trash items into *removals*: what one command, such as one `rm -r`, deleted
-(docs/dev/design/trash.md).
+"""Groups trash items into *removals*: what one command, such as one `rm -r`, deleted.
 
 Programs delete journals and lock files all the time, and restoring one does harm: SQLite rolls a committed
 transaction back, and git refuses to work. So these are left out. `features/files/tree/removers.py` identifies
 the removing process; `restore.py` restores.
+
+An item is *cleanup* if a writer removed it, and either its name is that of a journal or lock file, or that
+process removed the name three times or more. The exception is `NAME-wal` where `NAME` was removed with it and
+had not changed since: that log may hold commits.
+
+A removal is found in these steps:
+
+1. The last item is that of the path itself, if it was removed. In an existing directory it is the newest one
+   that is neither cleanup nor named like a journal or lock file. A writer's item is skipped if its inode is
+   younger than the newest item that no writer removed, so a program that goes on working does not hide an
+   accident.
+2. The removal is all items of that remover that no pause separates from the last item: 15 s, or 10 minutes
+   for a command. Cleanup is left out, and so is what a writer removed before it created the youngest of its
+   own items.
+3. Directories that were removed also get the items of other removers, if those were at work in them at the
+   same time. If the removal took only directories, they get what others took before it, back to a pause of 15
+   s. Neither case includes a writer's items, or a remover that took only journals and lock files.
+4. All unknown removers count as one. From their items, an existing directory gets no lock file, and a journal
+   only with its database.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Restores one file or one tree from the trash (docs/dev/design/trash.md).
+"""Restores one file or one tree from the trash.
 
 An item returns to the directory that it was removed from, never to another one of the same name, whose
 permissions may be wider. Nothing is overwritten. Each name is one transaction, and so is a database with its

@@ -1,4 +1,4 @@
-"""The stored rows of the trash: its retention, and one *item* per removed name (docs/dev/design/trash.md).
+"""The stored rows of the trash: its retention, and one *item* per removed name (docs/dev/design/files.md).
 
 Listing and expiry are in `manager.py`, restoring in `restore.py`.
 """

@@ -1,6 +1,9 @@
 """Runs an import from Gitea or Forgejo: the lists, the git objects, the refs, each item, a comparison.
 
 It deletes nothing when it fails, because the same command continues it.
+
+Existing refs move only after the items are written, because a branch that receives a patch's head marks it as
+merged, and the source knows better by whom.
 """
 
 import os

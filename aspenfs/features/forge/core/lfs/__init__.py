@@ -1,1 +1,1 @@
-"""Git LFS: pointers, the objects that they name, and locks of paths (docs/dev/design/forge-lfs.md)."""
+"""Git LFS: pointers, the objects that they name, and locks of paths (docs/dev/design/forge.md)."""

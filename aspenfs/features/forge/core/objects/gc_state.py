@@ -1,7 +1,7 @@
 """The per-repository row that coordinates repacking and garbage collection with pushes and ref updates.
 
 Every transaction that stores objects, points a ref at an object or retires packs compares this row
-(docs/dev/design/forge-collection.md).
+(docs/dev/design/forge.md).
 """
 
 from collections.abc import Sequence

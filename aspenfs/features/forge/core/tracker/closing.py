@@ -1,6 +1,12 @@
 """Finds the issues that merged commits name, as in "Fixes #3", and builds the operations that close them.
 
 `features/forge/core/refs/update.py` decides which changes of refs close issues, and commits the operations.
+
+The transaction that moves a branch closes the issues that the new commits name, as many as fit: about 15. The
+others follow in transactions of their own; a crash in between leaves them open. The event `closed` records
+the commit. A commit is skipped if it is an ancestor of a recorded one, or has its author, date and subject.
+Only callers that pass `closes` to `change_refs` close issues. By path the daemon cannot tell a push from a
+fetch, so an import holds the host-local file `objects/import.lock`.
 """
 
 import re

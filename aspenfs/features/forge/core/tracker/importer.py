@@ -2,7 +2,26 @@
 
 Each write also records the imported value, in the same transaction. A later import compares three values:
 the source's, the recorded one and the local one. It follows the source only where nobody has changed the
-local value, and reports the rest in `notes`. docs/dev/design/forge-import.md has the rows and the reasons.
+local value, and reports the rest in `notes`.
+
+In the keys, n is the number in the source, as u32. A digest is the first 16 bytes of SHA-256, and values are
+msgpack.
+
+- `g/I` id `s`: [the source's id and time of creation, its address].
+- `g/I` id `p`, login in lower case: the local name that `--user` has given.
+- `g/I` id `t`, `branch`, `description` or `readers`: the value that both sides last had.
+- `g/I` id `r`, ref: the object id.
+- `g/I` id `i`, n: [local number, title, digest of the description, labels, assignees, branch, head, state,
+  stamp].
+- `g/I` id `e`, n, digest of the key of a comment: the digest of its text.
+- `g/I` id `e`, n, digest of the key of a thread: [its number, who has resolved it].
+- `g/I` id `e`, n, digest of `review state`: [whether it is a draft, the requested reviewers].
+
+The rows need feature level 4, because release 0.2.0 would leave them behind when it deletes a repository.
+
+Rights follow from the name of an author. The names of accounts, entities and aliases cannot contain a colon,
+and those that the forge makes begin with `approle:` or `entity:`. So `gitea:` and `migrated:` match nobody.
+An imported verdict is an event, and never enters the `reviews` of a patch, which are all that a rule reads.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Reads the rows of a repository's issues and patches, and builds the operations that write them.
 
 Reads show this node's state: the caller waits for a barrier and checks read access. Write permissions are
-checked in `tracker.py`. The layout is in docs/dev/design/forge-tracker.md.
+checked in `tracker.py`. The layout is in docs/dev/design/forge.md.
 """
 
 import struct

@@ -4,6 +4,14 @@ commands all use them.
 Each method that changes something waits for a barrier, checks the policy, and returns once the change is
 committed. All may raise NotFound, NotPermitted, and InvalidArgument with the name of the field. The read
 methods come from `IssueStore`. Patches are opened by pushes (`patch_push.py`), or from a branch.
+
+Concurrent changes are ordered as follows:
+
+- A new item: one transaction increments `g/t` and returns the number; a second one writes the item. A
+  compare-and-swap would leave no gaps, but a busy leader could starve its followers.
+- A comment: its id is appended to `g/a` when the entry is applied; its place there is its number.
+- Any other change of an item: compare-and-swap on its count of events, planned again after a failure, up to
+  500 times. The caller gets ESTALE only if a field differs from the value that it expects.
 """
 
 import re

@@ -3,6 +3,14 @@
 Git writes and closes all locks of a transaction, and packed-refs.new for its deletions, before it renames the
 first of them. If a rename fails, it reports all refs as rejected. So the first rename commits everything,
 and the later ones change nothing and cannot be refused.
+
+There are three special cases:
+
+- More than 100 refs: all are checked first, and the first of several transactions compares them all. If a
+  later one is refused, the earlier ones are undone.
+- A symbolic ref is deleted: its lock is as empty as that of a ref which is only read, so it changes alone, at
+  its unlink(2).
+- The daemon cannot see the process's PID: each lock is committed alone.
 """
 
 import logging

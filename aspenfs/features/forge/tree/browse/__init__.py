@@ -1,3 +1,1 @@
-"""The directory forge/NAME/: history, issues, patches and the policy as plain files
-(docs/dev/design/forge-files.md).
-"""
+"""The directory forge/NAME/: history, issues, patches and the policy as plain files."""

@@ -2,6 +2,11 @@
 
 Such a temporary file is a *draft*: it exists only in this mount's memory, and only its user can see it.
 Renaming a draft onto a field commits its content.
+
+Editors write a temporary file and rename it. So when a temporary file is created, it records the base of each
+editable file in its directory: title, state, body, verdict, `ctl` or policy. If its process has one of them
+open, as `sed -i` has, the base of that open file counts. RENAME commits on condition that the base still
+holds.
 """
 
 import os

@@ -1,5 +1,4 @@
-"""Presents an editable field as a file, and decides when written text is committed
-(docs/dev/design/forge-files.md).
+"""Presents an editable field as a file, and decides when written text is committed.
 
 Each open file has its own copy of the text, so writes never interleave and readers never see half a change.
 """

@@ -1,1 +1,1 @@
-"""Git through the host's sshd (docs/dev/design/forge-ssh.md). Start with `commands.py`."""
+"""Git through the host's sshd. Start with `commands.py`."""

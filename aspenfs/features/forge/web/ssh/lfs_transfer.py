@@ -2,6 +2,13 @@
 
 A message is a line, arguments `key=value`, after a delimiter more lines or an object's bytes, and a flush.
 The rules and the statuses are those of the HTTP API in `web/smart/lfs.py`.
+
+The older `git-lfs-authenticate` would need an HTTP address, a trusted certificate and a token besides.
+
+The transfer protocol has no error for one object of a batch. With `download`, git-lfs would prune its own
+copy of a missing object, and with `noop` a fetch would succeed without it. So it gets an action that has
+expired. git-lfs fetches the other objects and asks again, and a repeated batch of only missing objects gets
+status 404.
 """
 
 from collections.abc import Iterable, Mapping

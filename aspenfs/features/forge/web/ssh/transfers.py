@@ -2,6 +2,9 @@
 
 Over SSH git holds one conversation, and over HTTP it sends requests. This module cuts the conversation into
 those requests, so both ways have the same checks and the same reasons for a refusal.
+
+A pack ends where its last 20 bytes are the SHA-1 of those before, since only git itself closes the stream
+after it.
 """
 
 import hashlib
