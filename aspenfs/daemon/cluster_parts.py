@@ -1,4 +1,15 @@
-"""Builds the parts of a node that communicate with other nodes. A single node has them too."""
+"""Builds the parts of a node that communicate with other nodes. A single node has them too.
+
+It also serves two control methods:
+
+    state.compare
+        items   {index}: it is still running
+        result  {index, digest: that of a majority of the voters, in hex, "" if none, members: [{id, name,
+                digest or nil, differs, cause}]}; errors InvalidArgument (alone), Diverged, NoQuorum,
+                NotLeader
+    state.digest
+        result  {index, digest, rows}: see `state_machine/rows.py`
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

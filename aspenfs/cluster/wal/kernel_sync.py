@@ -4,7 +4,7 @@ Belongs here: submitting a sync and collecting its result. Not here: scheduling 
 effect on the log (`log.py`).
 
 A thread that waits in fdatasync(2) must be woken and take the interpreter lock, and then wake the loop. That
-costs 68 µs of CPU a sync and as much latency, against 20 µs this way (docs/dev/adr/0014). Uses io_submit(2)
+costs 68 µs of CPU a sync and as much latency, against 20 µs this way (ADR 0014). Uses io_submit(2)
 with IOCB_CMD_FDSYNC; Linux 4.18 and later.
 """
 

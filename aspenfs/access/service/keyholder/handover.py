@@ -1,8 +1,15 @@
-"""Keeps the secrets open when a successor replaces the daemon (docs/dev/design/secrets.md).
+"""Keeps the secrets open when a successor replaces the daemon.
 
 The old key process writes the root key into a socket pair, whose other end goes through the keeper and the
 successor to the new key process. After a crash there is no such socket, and only `unseal=FILE` opens the
 secrets. The message's format is in `process.py`.
+
+The new key process reads the message with MSG_PEEK, so it is still there if this successor fails to start. It
+opens the keyring that the store has now, so a rotation during the pause counts. The message is used only if
+the ledger says that the secrets were open, so a later seal counts too.
+
+A release must read the formats of the releases from which it takes over. An unknown format, like any other
+failure, leaves the secrets sealed, with a warning.
 """
 
 import logging
