@@ -20,8 +20,9 @@ from tests.support.web.self_signed import make
 
 PAGES = "".join((ROOT / page).read_text() for page in ("docs/git.md", "docs/reviews.md"))
 IS_LONG = bool(sized(0, long=1))
-STEP = re.compile(r"^(\w*)\$ (.*)\n((?:(?!\w*\$ |```).*\n)*)", re.MULTILINE)
-pytestmark = pytest.mark.timeout(400)
+STEP = re.compile(r"^(\w*)\$ (.*(?:\n> .*)*)\n((?:(?!\w*\$ |```).*\n)*)", re.MULTILINE)
+DEADLINE_S = sized(390, long=900)
+pytestmark = pytest.mark.timeout(DEADLINE_S + 10)
 
 
 class Terminal:
@@ -59,14 +60,14 @@ def report_check(terminal: Terminal) -> None:
     request = re.search(r"(?s)```sh\n(curl .*?)\n```", PAGES)[1]
     terminal.type(f"echo '{policy}' | aspen forge policy team/app -", "…\n")
     token = "TOKEN=$(aspen forge token ci --checks team/app) COMMIT=$(cat patches/2/head)"
-    terminal.type(f"{token}; {request} --fail --cacert /etc/aspen.crt", "…\n")
+    terminal.type(f"{token}; {request} --fail --cacert $GIT_SSL_CAINFO", "…\n")
     terminal.type("cat patches/2/checks/tests", "success…\n")
 
 
 def test_the_tour_is_true(tmp_path: Path) -> None:
     make(tmp_path / "tls", "localhost")
     password = tmp_path / "password"
-    with Cluster(3, network=ProxyNetwork(3), deadline_s=390) as cluster:
+    with Cluster(3, network=ProxyNetwork(3), deadline_s=DEADLINE_S) as cluster:
         server, port = cluster[3], free_port()
         address = f"localhost:{port}"
         server.options = f"http=127.0.0.1:{port},http_cert={tmp_path}/tls.crt,http_key={tmp_path}/tls.key"
@@ -76,7 +77,7 @@ def test_the_tour_is_true(tmp_path: Path) -> None:
         shared = {
             "c:8200": address,
             "*:8200": f"127.0.0.1:{free_port()}",
-            "/etc/aspen.": f"{tmp_path}/tls.",
+            "/etc/": f"{tmp_path}/",
             "https://example.org/lib.git": f"{tmp_path}/b/app",
             "OLD_ID": "$(git rev-parse logo)",
             " bob": " nobody",
@@ -89,7 +90,7 @@ def test_the_tour_is_true(tmp_path: Path) -> None:
         for host, command, expected in STEP.findall(PAGES):
             if not (host or IS_LONG):
                 continue
-            output = terminals[host or "a"].type(command, expected)
+            output = terminals[host or "a"].type(command.replace("\n> ", "\n"), expected)
             if "forge token" in command:
                 token = output.strip()
                 password.write_text(f"#!/bin/sh\necho {token}")
