@@ -18,15 +18,16 @@ import click
 from aspenfs import errors
 from aspenfs.cli import mount
 from aspenfs.cli.mount_advice import mount_line
-from aspenfs.cluster.peers import addresses
+from aspenfs.cluster.peers import addresses, credentials
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
-from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
+from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount, state_directory_from_options
 from aspenfs.daemon.state_lock import StateLock
 from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemClock, SystemEntropy
 
 # Any of these shows that the directory once held a node.
 _NODE_FILES = ("wal", "state", "blobs", identity.NODE_CERTIFICATE_FILE)
@@ -40,6 +41,13 @@ class NodeOptions(NamedTuple):
     node_name: str | None
     own_state_dir: str | None
     mount_options: tuple[str, ...]
+
+    def option_lists(self, settings: GlobalOptions) -> list[str]:
+        state_dir = os.path.abspath(self.own_state_dir) if self.own_state_dir else settings.directory.path
+        return [join_options([f"state_dir={state_dir}"]), *self.mount_options]
+
+    def directory(self, settings: GlobalOptions) -> StateDirectory:
+        return state_directory_from_options(self.option_lists(settings), os.environ, os.geteuid())
 
 
 _OPTIONS = (
@@ -90,9 +98,7 @@ class NodePlan:
         With `joining`, the files of an interrupted join are accepted and reused. Raises an AspenError for a
         malformed option, and Failure if a check fails.
         """
-        state_dir = os.path.abspath(node.own_state_dir) if node.own_state_dir else settings.directory.path
-        lists = [join_options([f"state_dir={state_dir}"]), *node.mount_options]
-        where = os.path.abspath(mountpoint)
+        where, lists = os.path.abspath(mountpoint), node.option_lists(settings)
         options = parse_mount(cluster, where, lists, environ=os.environ, uid=os.geteuid())
         self.options = _checked(options)
         self.directory = StateDirectory(Path(options.state_dir))
@@ -100,11 +106,21 @@ class NodePlan:
             node.node_name or "", node.listen or options.listen or "", node.advertise or options.advertise
         )
         refuse_existing_node(self.directory, self.options.mountpoint, joining=joining)
-        _check_listen(self.settings)
+        check_listen(self.settings.listeners)
 
     def addressed(self) -> PeerSettings:
         """Returns the settings with the node's key in its addresses of Iroh. The directory must exist."""
         return peer_settings.with_key(self.settings, self.directory.path)
+
+    def create(self, options: MountOptions | None = None) -> identity.NodeIdentity:
+        """Creates and mounts the first node of a new cluster. A failure leaves nothing behind."""
+        with StateDirectorySetup(self.directory) as making:
+            made = identity.create(self.directory.path, self.options.name, SystemEntropy())
+            credentials.establish(self.directory.path, SystemClock(), SystemEntropy())
+            peer_settings.write(self.directory.path, self.settings)
+            making.hand_over()
+            self.mount(options=options)
+        return made
 
     def mount(
         self, meanwhile: Callable[[], object] | None = None, options: MountOptions | None = None
@@ -167,11 +183,11 @@ def _is_interrupted_join(path: Path, remains: Sequence[str]) -> bool:
     return "wal" not in remains or {entry.name for entry in (path / "wal").iterdir()} <= {mark, f"{mark}.new"}
 
 
-def _check_listen(settings: PeerSettings) -> None:
+def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -> None:
     """Raises Failure if the listen address cannot be bound. The daemon would notice only after the node was
     created.
     """
-    for text in settings.listeners:
+    for text in listeners:
         addresses.require_extra([text])
         where = addresses.parse(text, listen=True)
         try:
@@ -190,7 +206,7 @@ def _check_listen(settings: PeerSettings) -> None:
             shows = "ss -lun" if where.is_iroh else "ss -ltn"
             raise Failure(
                 f"cannot listen on {text}: {error.strerror or error}",
-                advice=f"name another address with --listen HOST:PORT; `{shows}` shows who listens where",
+                advice=f"name another address with {option}; `{shows}` shows who listens where",
             ) from None
 
 

@@ -6,16 +6,13 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli import bucket_login
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, node_options
 from aspenfs.cli.mount_advice import boot_advice
+from aspenfs.cli.ticket import warn_of_loopback_names
 from aspenfs.client.connection import ControlClient
-from aspenfs.cluster.peers import credentials
-from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
-from aspenfs.host import identity
-from aspenfs.host.system import SystemClock, SystemEntropy
 
 
 @click.command(
@@ -62,6 +59,7 @@ def init(
 
     The cluster gets a certificate authority of its own, by which its nodes know each other. One node
     is a cluster already: what is written is on this disk, and others can join at any time.
+    `aspen setup` also arranges the boot, the secrets and HTTPS.
     """
     with failures():
         wanted = NodePlan(settings, cluster, directory, node)
@@ -71,15 +69,11 @@ def init(
             with ProgressReporter(quiet=as_json) as reporter:
                 reporter.say(f"trying {bucket_login.located(chunks)}")
                 bucket_login.vet(chunks)
-        with StateDirectorySetup(wanted.directory) as making:
-            made = identity.create(wanted.directory.path, wanted.options.name, SystemEntropy())
-            credentials.establish(wanted.directory.path, SystemClock(), SystemEntropy())
-            peer_settings.write(wanted.directory.path, wanted.settings)
-            making.hand_over()
-            wanted.mount(options=options)
+        made = wanted.create(options)
         if chunks is not None:
             _use_store(wanted, chunks, settings.timeout_s)
     name, listen, advertise, _ = wanted.addressed()
+    warn_of_loopback_names(listen, advertise)
     if as_json:
         print_json(
             {

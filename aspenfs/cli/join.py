@@ -17,6 +17,8 @@ from aspenfs.cli import mount
 from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
 from aspenfs.cli.bucket_login import log_in_after_join
 from aspenfs.cli.mount_advice import boot_advice, mount_line
+from aspenfs.cli.setup import unit
+from aspenfs.cli.setup.command import finish_join, mount_existing, print_notes
 from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import contacts, tickets
 from aspenfs.cluster.peers import settings as peer_settings
@@ -28,6 +30,7 @@ from aspenfs.console.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, f
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
+from aspenfs.host import identity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
 
@@ -61,20 +64,32 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 @click.argument("ticket")
 @click.argument("directory", metavar="DIR")
 @click.option("--learner", is_flag=True, help="Do not vote: get everything, and count for nothing.")
+@click.option("--no-unit", is_flag=True, help="With a ticket of --setup: do not mount under systemd.")
 @node_options
 @json_option
 @click.pass_obj
 def join(
-    settings: GlobalOptions, ticket: str, directory: str, learner: bool, node: NodeOptions, as_json: bool
+    settings: GlobalOptions,
+    ticket: str,
+    directory: str,
+    learner: bool,
+    node: NodeOptions,
+    as_json: bool,
+    no_unit: bool = False,
 ) -> None:
     """Make this host a member of the cluster that TICKET is for, and mount it at DIR.
 
     `aspen ticket create` on a member makes the ticket; `-` reads it from standard input, where no other user
     of this host sees it. A join that fails leaves nothing behind; one that was killed is ended by the same
     command. If the cluster uses an object store, the node saves this shell's AWS credentials.
+
+    With a ticket of `aspen ticket create --setup` it also does all that `aspen setup` does, and --json has
+    that command's fields too. This host then has a key of its own that opens all secrets.
     """
     with failures():
         admission = _from_stdin() if ticket == "-" else tickets.decode(ticket)
+        if admission.sets_up and _resume_setup(settings, admission, directory, node, not no_unit, as_json):
+            return
         wanted = NodePlan(settings, admission.cluster_name, directory, node, joining=True)
         with _JoinReporter(quiet=as_json) as reporter:
             joined = _become_member(wanted, admission, learner, reporter)
@@ -82,11 +97,15 @@ def join(
         with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
             for cause in log_in_after_join(client, _status(wanted) or {}):
                 click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
+        result, notes = (
+            finish_join(settings, node, admission.encode(), not no_unit) if admission.sets_up else ({}, {})
+        )
     name, listen, advertise, _ = wanted.addressed()
     cluster, mountpoint = joined.identity.name, wanted.options.mountpoint
     if as_json:
         print_json(
             {
+                **result,
                 "cluster": cluster,
                 "node": joined.identity.node_id,
                 "name": name,
@@ -99,15 +118,41 @@ def join(
         )
     else:
         click.echo(f"{cluster} is mounted at {mountpoint}; this host is {name}, a {role}")
+        print_notes(notes)
         if obstacle := (_status(wanted) or {}).get("stays_learner"):
             click.echo(f"  it does not vote for now: {obstacle}")
-        if os.geteuid() == 0:
+        if os.geteuid() == 0 and not notes:
             click.echo(f"  {boot_advice(wanted.options)}")
         if _is_name_taken(wanted, name):
             click.echo(
                 f'  another member is called {name} too: to change that, unmount, edit "name" in '
                 f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again"
             )
+
+
+def _resume_setup(
+    settings: GlobalOptions,
+    ticket: JoinTicket,
+    mountpoint: str,
+    node: NodeOptions,
+    has_unit: bool,
+    as_json: bool,
+) -> bool:
+    """Finishes the setup of a host that has joined already. Returns False if it has yet to join, and can."""
+    directory = node.directory(settings)
+    if has_unit:
+        unit.check(ticket.cluster_name, directory)
+    found = identity.read(directory.path)
+    if found is None or found.cluster_id != ticket.cluster_id:
+        return False
+    mount_existing(directory, found.name, mountpoint, node, has_unit)
+    result, notes = finish_join(settings, node, ticket.encode(), has_unit)
+    if as_json:
+        print_json({**result, "node": found.node_id})
+    else:
+        click.echo(f"{found.name} is mounted at {result['mountpoint']}; this host had joined already")
+        print_notes(notes)
+    return True
 
 
 def _from_stdin() -> JoinTicket:

@@ -43,7 +43,7 @@ def mount_line(
     if last.unit and mountpoint in (None, last.mountpoint):
         return shlex.join(["systemctl", "start", last.unit])
     options = [word for word in last.options if is_for_daemon(word)]
-    for listed, its_options in _fstab_entries(cluster, directory):
+    for listed, its_options in fstab_entries(cluster, directory):
         has_all = all(word in its_options or is_remembered(word) for word in options)
         if has_all and mountpoint in (None, listed):
             return shlex.join(["mount", listed])
@@ -97,7 +97,7 @@ def _unescaped(field: str) -> str:
     return re.sub(r"\\([0-3][0-7]{2})", lambda found: chr(int(found[1], 8)), field)
 
 
-def _fstab_entries(cluster: str, directory: StateDirectory) -> Iterator[tuple[str, Sequence[str]]]:
+def fstab_entries(cluster: str, directory: StateDirectory) -> Iterator[tuple[str, Sequence[str]]]:
     """Yields the mountpoint and options of each fstab(5) entry for this node."""
     try:
         lines = FSTAB.read_text(encoding="utf-8", errors="replace").splitlines()

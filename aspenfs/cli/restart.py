@@ -1,6 +1,7 @@
 """`aspen restart`: replaces the daemon while the mount stays."""
 
 import os
+from collections.abc import Sequence
 from dataclasses import replace
 
 import click
@@ -52,7 +53,7 @@ def restart(
 
 def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...], as_json: bool) -> None:
     with failures():
-        options, report = _restart(directory, option_lists)
+        options, report = replace_daemon(directory, option_lists)
     release, pid, warnings = (
         installed.release(),
         holder_pid(directory),
@@ -72,7 +73,7 @@ def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...]
         click.echo(f"note: {options.unit} starts and reloads with the options in /etc/aspenfs", err=True)
 
 
-def _restart(directory: StateDirectory, option_lists: tuple[str, ...]) -> tuple[MountOptions, Message]:
+def replace_daemon(directory: StateDirectory, option_lists: Sequence[str]) -> tuple[MountOptions, Message]:
     """Returns the options and the report of the new daemon."""
     while True:
         kept = KeptMount.require(directory)
@@ -88,7 +89,7 @@ def _restart(directory: StateDirectory, option_lists: tuple[str, ...]) -> tuple[
             raise
 
 
-def _changed(kept: KeptMount, option_lists: tuple[str, ...]) -> MountOptions:
+def _changed(kept: KeptMount, option_lists: Sequence[str]) -> MountOptions:
     """Returns the options of the running mount with these changes. Raises InvalidArgument."""
     running = kept.options
     words = changed_words([*running.words, f"state_dir={running.state_dir}"], option_lists)

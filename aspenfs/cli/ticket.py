@@ -1,16 +1,19 @@
 """`aspen ticket`: creates, lists and revokes join tickets. A ticket admits one new node to the cluster."""
 
 import shlex
+import socket
 import time
+from collections.abc import Sequence
 
 import click
 
 from aspenfs.client.connection import ControlClient
-from aspenfs.cluster.peers import addresses
+from aspenfs.cluster.peers import addresses, tickets
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
+    Failure,
     failures,
     flush,
     format_duration,
@@ -19,8 +22,11 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.table import print_table
+from aspenfs.host.loopback import is_loopback
+from aspenfs.host.paths import StateDirectory
 
 _MS_PER_S, _NS_PER_S = 1_000, 1_000_000_000
+_SETUP_TTL_S_MAX = 3600  # since such a ticket opens all secrets
 
 
 @click.group(
@@ -42,6 +48,7 @@ def ticket() -> None:
     epilog=f"""\b
 Examples:
   aspen ticket create
+  aspen ticket create --setup
   aspen ticket create --ttl 2h --learner
   ssh db2 aspen join "$(aspen ticket create --quiet)" /mnt/aspen
 
@@ -49,7 +56,7 @@ Examples:
 A node that `tools/up` or `mount -o create` has made has no network until it makes its first ticket. Then
 it gets the cluster's certificate authority, and listens: on every interface, port 7420, unless --listen
 says otherwise.
-With --json: {{"ticket", "id", "expires", "command", "learner", "began", "listen", "advertise"}}.
+With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began", "listen", "advertise"}}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -61,6 +68,13 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "began", "listen
     help="How long it is good: 90s, 15m, 2h, 7d.",
 )
 @click.option("--learner", is_flag=True, help="The node shall not vote: it gets all, and counts for nothing.")
+@click.option(
+    "--setup",
+    "sets_up",
+    is_flag=True,
+    help="Give the new host all that `aspen setup` gave this one. The ticket then opens all secrets, and is "
+    "valid for an hour at most.",
+)
 @click.option("--listen", metavar="HOST:PORT", help="Of a node without a network: where others connect to.")
 @click.option("--advertise", metavar="HOST:PORT", multiple=True, help="So too: where they find it.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the ticket alone.")
@@ -74,12 +88,22 @@ def create(
     advertise: tuple[str, ...],
     quiet: bool,
     as_json: bool,
+    sets_up: bool = False,
 ) -> None:
     """Make a ticket, and print the `aspen join` line to run on the new host."""
     ttl_s = -(-ttl // _MS_PER_S)  # never shorter than was asked for
     wanted = {"ttl_s": ttl_s, "listen": listen or "", "advertise": list(advertise)}
+    if sets_up and ttl_s > _SETUP_TTL_S_MAX:
+        raise click.UsageError("a ticket with --setup opens all secrets, so its --ttl is 1h at most")
     with failures(), settings.client() as client:
+        if sets_up:
+            _share_setup(client, settings.directory)
         made = client.call("ticket.create", **wanted).result
+        if sets_up:
+            client.call("ticket.grant", id=made["id"], ticket=made["ticket"])
+            made["ticket"] = tickets.decode(made["ticket"])._replace(sets_up=True).encode()
+            click.echo("warning: this ticket opens all secrets to the one host that joins with it", err=True)
+    warn_of_loopback_names(made["listen"], made["advertise"])
     command = ["aspen", "join", made["ticket"], "/mnt/aspen", *(["--learner"] if learner else [])]
     if as_json:
         print_json(
@@ -89,6 +113,7 @@ def create(
                 "expires": utc(made["expires_ns"]),
                 "command": command,
                 "learner": learner,
+                "setup": sets_up,
                 "began": made["began"],
                 "listen": made["listen"],
                 "advertise": list(made["advertise"]),
@@ -111,6 +136,46 @@ def create(
                 "-o listen=HOST:PORT"
             )
     flush()
+
+
+def _share_setup(client: ControlClient, directory: StateDirectory) -> None:
+    """Passes on this host's recipients of backups, which may have been edited. Raises Sealed or Failure."""
+    from aspenfs.cli.setup.steps import backup_recipients  # imported late: it loads most of the daemon
+
+    if not client.call("setup.shared").result:
+        raise Failure("this cluster has not been set up", advice="run `aspen setup` first")
+    if recipients := backup_recipients(directory):
+        client.call("setup.shared", backup_recipients=recipients)
+
+
+def warn_of_loopback_names(listen: str, advertise: Sequence[str]) -> None:
+    """Warns if a node has only loopback because of a host name, as with Debian's 127.0.1.1 in /etc/hosts."""
+    where = addresses.parse(listen, listen=True)
+    hosts = [addresses.parse(one, own=True).host for one in advertise]
+    names, own = [host for host in hosts if not is_loopback(host)], socket.gethostname().partition(".")[0]
+    if found := _loopback_of(where.host):
+        click.echo(
+            f"warning: {where.host} resolves to the loopback address {found}, so no other host can join; "
+            f'set "listen" to "*:{where.port}" in peer.json of the state directory, and run `aspen restart`',
+            err=True,
+        )
+    elif names and all(name.partition(".")[0] == own and _loopback_of(name) for name in names):
+        click.echo(
+            f"warning: {names[0]} resolves to a loopback address here; another host can join only if it "
+            "resolves that name to an address of this host",
+            err=True,
+        )
+
+
+def _loopback_of(host: str) -> str:
+    """Returns the address of a name other than localhost that resolves to loopback alone, else ""."""
+    if not host or is_loopback(host):
+        return ""
+    try:
+        found = [str(one[4][0]) for one in socket.getaddrinfo(host, None)]
+    except OSError:
+        return ""
+    return found[0] if all(map(is_loopback, found)) else ""
 
 
 @ticket.command("list", epilog=EXIT_CODES_HELP)

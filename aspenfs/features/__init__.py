@@ -27,6 +27,7 @@ MODULES: Final = (
     "aspenfs.features.cluster_status.feature",
     "aspenfs.features.hooks.feature",
     "aspenfs.features.etcd.feature",
+    "aspenfs.features.setup.feature",
 )
 
 

@@ -142,7 +142,7 @@ def test_a_join_that_stops_waiting_says_that_the_host_is_a_member(
 def unmounted(monkeypatch: pytest.MonkeyPatch) -> Any:
     """The command. Its `init` and `join` start no daemon, bind no port and contact no object store."""
     monkeypatch.setattr(bootstrap.NodePlan, "mount", lambda _, options: None)
-    monkeypatch.setattr(bootstrap, "_check_listen", Mock())
+    monkeypatch.setattr(bootstrap, "check_listen", Mock())
     monkeypatch.setattr("aspenfs.cli.mount.FUSE_DEVICE", "/dev/null")
     monkeypatch.setattr(bucket_login, "vet", Mock())
     monkeypatch.setattr(bucket_login, "located", lambda _: Mock(endpoint="", region=""))

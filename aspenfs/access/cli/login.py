@@ -53,6 +53,11 @@ With --json: {{"address", "name", "entity_id", "policies", "accessor", "ttl_s", 
 @click.option(
     "--ca-cert", type=click.Path(exists=True, dir_okay=False), help="Trust this CA instead of the system's."
 )
+@click.option(
+    "--ca-fingerprint",
+    metavar="SHA256",
+    help="Fetch the CA of `aspen setup`, and trust it for this address if it has this fingerprint.",
+)
 @click.option("--callback-port", type=click.IntRange(1, 65535), default=8250, help="For oidc. Default: 8250.")
 @click.option("--git", "sets_git", is_flag=True, help="Make git use the token for this address.")
 @click.option("--status", is_flag=True, help="Do not log in; show who is logged in.")
@@ -69,11 +74,16 @@ def login(
     sets_git: bool,
     status: bool,
     as_json: bool,
+    ca_fingerprint: str | None = None,
     **given: Any,
 ) -> None:
     """Log in at a cluster's HTTP ADDRESS, and keep the token for `aspen secrets` and for git."""
     with failures():
         known = _known(address)
+        if ca_fingerprint is not None:
+            if ca_cert or status:
+                raise click.UsageError("--ca-fingerprint excludes --ca-cert and --status")
+            ca_cert = remote.fetch_authority(known.address, ca_fingerprint, settings.timeout_s)
         if status:
             known = remote.renewed(known, settings.timeout_s)
             token = remote.send(known, settings.timeout_s, "read", _LOOKUP)["data"]

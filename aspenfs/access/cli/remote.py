@@ -1,6 +1,9 @@
 """Sends requests to Vault's API of a cluster, with the token of `aspen login`, and renews that token."""
 
+import hashlib
 import json
+import os
+import re
 import ssl
 import time
 from collections.abc import Mapping
@@ -12,6 +15,8 @@ from aspenfs import errors
 from aspenfs.access.cli import saved_logins
 from aspenfs.access.cli.saved_logins import SavedLogin
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes
+from aspenfs.host import identity
+from aspenfs.host.paths import logins_file
 from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
 from aspenfs.outgoing.tls import client_context
 
@@ -71,6 +76,32 @@ def _client(login: SavedLogin, timeout_s: float) -> HttpClient:
     if (client := HttpClient(login.address, once, tls)).is_exposed:
         raise Failure(f"{login.address}: the network would see the token", advice="use https://")
     return client
+
+
+def fetch_authority(address: str, fingerprint: str, timeout_s: float) -> str:
+    """Saves the certificate of the cluster's CA for HTTPS if it has this SHA-256, and returns its path.
+
+    This one request trusts any server, and sends no credential. Raises Failure, Unavailable or OSError.
+    """
+    from aspenfs.access.core.mounts import HTTPS_CA
+
+    wanted = fingerprint.strip().lower().removeprefix("sha256").replace(":", "")
+    if not re.fullmatch("[0-9a-f]{64}", wanted):
+        raise Failure("a fingerprint has 64 hexadecimal digits", advice="copy it again, all of it")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    with closing(HttpClient(address, RequestLimits(timeout_s, timeout_s, attempts_max=1), tls)) as client:
+        answer = client.request("GET", f"/v1/{HTTPS_CA}/ca", {})
+    if answer.status != 200:
+        advice = "its secrets may be sealed, or its certificate is not from `aspen setup`"
+        raise Failure(f"{address} answers with status {answer.status}, and not with its CA", advice=advice)
+    if hashlib.sha256(answer.body).hexdigest() != wanted:
+        advice = "no password was sent; have your administrator confirm the address and the fingerprint"
+        raise Failure(f"the CA at {address} has another fingerprint", advice=advice, name="AccessDenied")
+    file = logins_file(os.environ).with_name(f"ca-{wanted}.crt")
+    file.parent.mkdir(0o700, parents=True, exist_ok=True)
+    identity.write_file(file, ssl.DER_cert_to_PEM_cert(answer.body).encode())
+    return str(file)
 
 
 def _response(login: SavedLogin, answer: Answer) -> dict[str, Any]:

@@ -5,8 +5,9 @@ ticket (`join.py`) and accepting one (`admission.py`).
 
 The text is `aspen1-` and unpadded base64url of a msgpack array, followed by 4 bytes of its SHA-256 against
 typing errors. The array: cluster id, cluster name, addresses of members, SHA-256 of the CA's public key,
-secret, expiry (s since the epoch). The cluster keeps only a hash of the secret, so a reader of the store or
-of a backup cannot reconstruct a ticket:
+secret, expiry (s since the epoch), and `true` if the ticket sets the host up, which earlier releases refuse.
+The cluster keeps only a hash of the secret, so a reader of the store or of a backup cannot reconstruct a
+ticket:
 
     c/ticket/<hash, 32 bytes>  ->  msgpack map {expires_ns, created_ns, node, born, key}
 
@@ -62,9 +63,10 @@ class JoinTicket(NamedTuple):
     fingerprint: bytes  # of the CA that signs for them
     secret: bytes
     expires_s: int  # since the epoch
+    sets_up: bool = False  # only informs the joining host: `features/setup/` has the right to the secrets
 
     def encode(self) -> str:
-        return pasted_text.encode(TEXT_PREFIX, msgpack.packb(tuple(self)))
+        return pasted_text.encode(TEXT_PREFIX, msgpack.packb(tuple(self) if self.sets_up else self[:-1]))
 
     @property
     def hash(self) -> bytes:
@@ -117,9 +119,10 @@ def _unpack_ticket(packed: bytes) -> JoinTicket:
 
 
 def _validate_fields(value: Any) -> JoinTicket:
-    cluster_id, cluster_name, addresses, fingerprint, secret, expires_s = value
+    cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, *more = value
     if not (
-        type(cluster_id) is bytes
+        (not more or (len(more) == 1 and more[0] is True))
+        and type(cluster_id) is bytes
         and len(cluster_id) == identity.CLUSTER_ID_BYTES
         and type(fingerprint) is bytes
         and len(fingerprint) == FINGERPRINT_BYTES
@@ -135,7 +138,7 @@ def _validate_fields(value: Any) -> JoinTicket:
         raise ValueError("a field of it is no such thing")
     identity.check_name(cluster_name)
     peer_addresses.parse_all(addresses)
-    return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s)
+    return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, bool(more))
 
 
 # --- what the cluster knows ---

@@ -43,7 +43,7 @@ _ADMITS = re.compile(
 NO_ENTRANCES = """
     access/core/router access/core/logins/cert/method access/service/rpc client_mounts/service/rpc
     forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/system
-    forge/web/rights hooks/tree/files secrets/core/pki/renewal
+    forge/web/rights hooks/tree/files secrets/core/pki/renewal setup/service/requests
 """
 
 

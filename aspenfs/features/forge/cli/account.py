@@ -5,6 +5,7 @@ from typing import IO, Any, Final
 
 import click
 
+from aspenfs.access.cli import people
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, format_duration, local_time, print_json
@@ -20,6 +21,7 @@ _of = click.option("--of", metavar="NAME", help="The account of this identity; f
 @click.group(
     epilog=f"""\b
 Try:
+  aspen account add ann     as root on a member
   aspen login git.example.org:8200 --user ann
   aspen account set --name 'Ann Lee' --email ann@example.org
   aspen account key add ~/.ssh/id_ed25519.pub
@@ -29,6 +31,9 @@ Try:
 )
 def account() -> None:
     """Your account in the forge: at the address of your login, or else on this host."""
+
+
+account.add_command(people.add)
 
 
 @account.command()

@@ -1,0 +1,208 @@
+"""`aspen setup`: collects the choices, creates or mounts the node, and prints what `steps.py` has done."""
+
+import os
+import sys
+import textwrap
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from aspenfs import errors
+from aspenfs.access.core.seal.keyring import check_shares
+from aspenfs.access.core.system.engine import SHARES, THRESHOLD
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, check_listen, node_options
+from aspenfs.cli.setup import keys_file, unit
+from aspenfs.cli.setup.steps import HTTPS_PORT, TRADE, HostSetup, ensure_mounted
+from aspenfs.cli.ticket import warn_of_loopback_names
+from aspenfs.cluster.peers import addresses
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.daemon import last_mount
+from aspenfs.daemon.mount_options import given_options, join_options
+from aspenfs.features.setup.service import choices
+from aspenfs.features.setup.service.choices import Choices
+from aspenfs.host import identity
+from aspenfs.host.paths import StateDirectory
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen setup                                  asks; later, repeats the last run
+  aspen setup demo /mnt/aspen --yes --https-name aspen.example.org
+  aspen setup demo /mnt/aspen --keys keys.txt  after `aspen restore`
+
+\b
+With --json: {{"cluster", "name", "mountpoint", "state_directory", "unit", "unseal_file", "url",
+"ca_fingerprint", "keys_file", "backup_recipients"}}.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("cluster", metavar="[NAME]", required=False)
+@click.argument("mountpoint", metavar="[DIR]", required=False)
+@click.option(
+    "--keys",
+    type=click.Path(dir_okay=False),
+    help="The new file for the shares and the backup key. If the secrets exist and are sealed, the shares "
+    "are read from it.  [default: ~/NAME-keys.txt]",
+)
+@click.option("--shares", type=int, help=f"How many shares there are.  [default: {SHARES}]")
+@click.option("--threshold", type=int, help=f"How many of them unseal.  [default: {THRESHOLD}]")
+@click.option(
+    "--unseal-at-boot/--no-unseal-at-boot",
+    "unseals",
+    default=None,
+    help="Keep a key on this host that unseals it without shares.  [default: yes]",
+)
+@click.option(
+    "--https-name",
+    "https_names",
+    metavar="HOST",
+    multiple=True,
+    help="A name for the certificate, besides the host's own name and addresses. Later hosts get it too.",
+)
+@click.option(
+    "--https-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help=f"The port of HTTPS, on the interfaces of --listen.  [default: {HTTPS_PORT}]",
+)
+@click.option("--unit/--no-unit", "has_unit", default=None, help="Mount under systemd.  [default: yes]")
+@click.option("-y", "--yes", is_flag=True, help="Ask nothing, and take the defaults.")
+@node_options
+@json_option
+@click.pass_obj
+def setup(
+    settings: GlobalOptions,
+    /,
+    cluster: str | None,
+    mountpoint: str | None,
+    yes: bool,
+    node: NodeOptions,
+    as_json: bool,
+    **flags: Any,
+) -> None:
+    """Set this host up for production, with the cluster NAME mounted at DIR.
+
+    It creates the cluster unless this host has a node already. It mounts under a systemd unit, initializes
+    the secrets, arranges unsealing at boot, serves HTTPS with a certificate that renews itself, and turns
+    inotify on. The shares and the key of the backups go into one file, which you then move off the host.
+
+    Repeat it after an interruption, or to change a choice. It never replaces the shares or the backup key.
+    """
+    with failures():
+        directory = node.directory(settings)
+        found, before = identity.read(directory.path), choices.read(directory.path)
+        given = {name: value for name, value in flags.items() if value not in (None, ())}
+        asks = before is None and not (yes or as_json) and sys.stdin.isatty()
+        last = last_mount.find(directory)
+        cluster = cluster or (found.name if found else _answer("Name of the cluster", "aspen", asks))
+        mountpoint = mountpoint or (last.mountpoint if last else _answer("Mountpoint", "/mnt/aspen", asks))
+        if found and found.name != cluster:
+            advice = "give that name, or another --state-dir"
+            raise Failure(f"{directory.path} holds the cluster {found.name!r}", advice=advice)
+        chosen = _chosen(_with_options(before, node), given, cluster, asks)
+        if chosen.has_unit:
+            unit.check(cluster, directory)
+        if found is None:
+            keys_file.check_new(Path(chosen.keys), mountpoint, directory.path)
+            NodePlan(settings, cluster, mountpoint, node).create()
+        mount_existing(directory, cluster, mountpoint, node, chosen.has_unit)
+        steps = HostSetup(directory, settings.timeout_s, chosen)
+        result = steps.run(changes_port="https_port" in given)
+    if as_json:
+        print_json(result)
+        return
+    click.echo(f"{cluster} is mounted at {result['mountpoint']}; this host is {result['name']}")
+    print_notes(steps.notes)
+    click.echo(
+        "\nNext:\n  aspen ticket create --setup    for each further host\n"
+        "  aspen account add NAME         for each person\n  aspen backup schedule DIR"
+    )
+    if result["keys_file"]:
+        has = "the shares and " if keys_file.shares(Path(chosen.keys)) else ""
+        click.echo(f"\nMove {chosen.keys} to a safe place off this host.")
+        click.echo(f"It has {has}the key of the backups, and nothing can recreate it.")
+
+
+def mount_existing(
+    directory: StateDirectory, cluster: str, mountpoint: str, node: NodeOptions, has_unit: bool
+) -> None:
+    _arrange_network(directory, node)
+    ensure_mounted(directory, cluster, os.path.abspath(mountpoint), node.mount_options, has_unit)
+
+
+def finish_join(
+    settings: GlobalOptions, node: NodeOptions, ticket: str, has_unit: bool
+) -> tuple[dict[str, Any], Mapping[str, str]]:
+    """Sets up a mounted node that has joined with `ticket`. Returns the fields for --json, and notes."""
+    directory = node.directory(settings)
+    chosen = _with_options(choices.read(directory.path), node)._replace(has_unit=has_unit)
+    steps = HostSetup(directory, settings.timeout_s, chosen)
+    return steps.run(ticket), steps.notes
+
+
+def print_notes(notes: Mapping[str, str]) -> None:
+    for topic, text in notes.items():
+        lines = textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
+        click.echo(f"  {topic:9}" + (text if topic == "at boot" else f"\n{'':11}".join(lines)))
+
+
+def _with_options(before: Choices | None, node: NodeOptions) -> Choices:
+    chosen = before or Choices()
+    return chosen._replace(inotify=given_options(node.mount_options).get("inotify", chosen.inotify))
+
+
+def _answer(question: str, default: str, asks: bool) -> str:
+    if not asks:
+        raise click.UsageError("give the cluster's name and a mountpoint: aspen setup NAME DIR")
+    return os.path.expanduser(str(click.prompt(question, default)).strip())
+
+
+def _chosen(before: Choices, given: Mapping[str, Any], cluster: str, asks: bool) -> Choices:
+    """Returns the former choices with the flags and the answers. Raises InvalidArgument or Failure."""
+    chosen = before._replace(**given)
+    keys = chosen.keys or os.path.expanduser(f"~/{cluster}-keys.txt")
+    if asks and "https_names" not in given:
+        answer = _answer("DNS names for HTTPS, besides this host's name and addresses", "", asks)
+        chosen = chosen._replace(https_names=answer.replace(",", " ").split() or None)
+    if asks and "unseals" not in given:
+        click.echo(f"A key on this host can unseal the secrets at boot.\nThen {TRADE}.")
+        chosen = chosen._replace(unseals=click.confirm("Unseal at boot?", default=True))
+    if asks and "keys" not in given:
+        keys = _answer("File for the shares and the backup key", keys, asks)
+    if keys == "-":
+        raise click.UsageError("--keys needs a file, since a repetition reads it")
+    keys = os.path.abspath(keys)
+    if before.is_initializing and keys != before.keys and any(map(os.path.exists, (keys, before.keys))):
+        advice = f"repeat this command with --keys {before.keys}"
+        raise Failure("an interrupted run had another file for the shares", advice=advice)
+    shares = SHARES if chosen.shares is None else chosen.shares
+    check_shares(shares, min(THRESHOLD, shares) if chosen.threshold is None else chosen.threshold)
+    return chosen._replace(keys=keys, https_names=chosen.https_names and _host_names(chosen.https_names))
+
+
+def _host_names(texts: Sequence[str]) -> list[str]:
+    for text in filter(None, texts):
+        if addresses.parse_tcp(text).host != text:
+            raise errors.InvalidArgument(f"--https-name {text}: give a name or an IP address, without a port")
+    return [*filter(None, texts)]
+
+
+def _arrange_network(directory: StateDirectory, node: NodeOptions) -> None:
+    """Gives a node without a network its addresses. Raises Failure if it has others than those of `node`."""
+    last = last_mount.find(directory)
+    options = given_options([join_options(last.options if last else ()), *node.mount_options])
+    found = peer_settings.effective(directory.path, options.get("listen"), options.get("advertise", ()))
+    wanted = peer_settings.decide(node.node_name or "", node.listen or "", node.advertise)
+    if found is None:
+        check_listen(wanted.listeners)
+        peer_settings.write(directory.path, found := wanted)
+    for name, flag in {"name": node.node_name, "listen": node.listen, "advertise": node.advertise}.items():
+        if flag and getattr(wanted, name) != getattr(found, name):
+            advice = f"leave --{name} out, or change it in {directory.path / peer_settings.FILE_NAME}"
+            raise Failure(f"this node was created with another --{name}", advice=advice)
+    warn_of_loopback_names(found.listen, found.advertise)

@@ -1,0 +1,288 @@
+"""Takes a node from its first mount to production. Each step looks at what exists, so all can be repeated.
+
+The order matters. Nothing is stored in the secrets before their shares are on disk, because only unused
+secrets can be initialized again. HTTPS opens last, because any client may initialize a cluster's secrets.
+"""
+
+import fcntl
+import os
+import signal
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.cli.requests import ask
+from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.cli import mount
+from aspenfs.cli.bootstrap import check_listen
+from aspenfs.cli.keeper_client import KeptMount
+from aspenfs.cli.mount_advice import boot_advice
+from aspenfs.cli.restart import replace_daemon
+from aspenfs.cli.setup import keys_file, unit
+from aspenfs.cluster.peers import addresses
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure
+from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_recipients
+from aspenfs.daemon import last_mount, readiness
+from aspenfs.daemon.mount_options import changed_words, join_options, parse_mount
+from aspenfs.features.secrets.cli.access import read_recipient
+from aspenfs.features.setup.service import choices
+from aspenfs.features.setup.service.choices import Choices
+from aspenfs.features.setup.service.grants import opener_path
+from aspenfs.host import echo, identity, user_files
+from aspenfs.host.paths import StateDirectory
+
+HTTPS_PORT: Final = 8200
+RECIPIENTS_FILE: Final = "backup-recipients"
+TRADE: Final = "whoever gets this host's disk, or an image of it, can read all secrets without a share"
+
+
+def backup_recipients(directory: StateDirectory) -> list[str]:
+    file = directory.path / RECIPIENTS_FILE
+    return [*map(str, read_recipients(user_files.read_text(file, KEYS_BYTES_MAX)))] if file.exists() else []
+
+
+def ensure_mounted(
+    directory: StateDirectory, cluster: str, mountpoint: str, option_lists: Sequence[str], has_unit: bool
+) -> None:
+    """Mounts an existing node unless it runs. Raises Failure if it runs elsewhere or with other options."""
+    last = last_mount.find(directory)
+    if not KeptMount.find(directory) and last and has_unit and unit.is_enabled(last.mountpoint):
+        unit.start(last.mountpoint)
+    words = changed_words([*(last.options if last else ()), f"state_dir={directory.path}"], option_lists)
+    spec = f"{cluster}:{last.subtree if last else '/'}"
+    options = parse_mount(spec, mountpoint, [join_options(words)], environ=os.environ, uid=os.geteuid())
+    if not options.keeper:
+        raise Failure("a node with the option nokeeper cannot be set up", advice="mount it with -o keeper")
+    kept = KeptMount.find(directory)
+    if kept is None or not kept.is_mounted:
+        try:
+            mount.start(mount.check(options))
+        except mount.Refused as refusal:
+            raise Failure(str(refusal)) from None
+    elif kept.at_same_place(options).mountpoint != kept.options.mountpoint:
+        raise Failure(f"this node is mounted at {kept.options.mountpoint}, not at {mountpoint}")
+    elif last and (new := {*options.words} - {*last.options}):
+        advice = "leave -o out; `aspen restart -o OPTIONS` changes the options of a running node"
+        raise Failure(f"this node runs without {join_options(sorted(new))}", advice=advice)
+
+
+class HostSetup:
+    """The steps for one mounted node. `notes` has a sentence about each result, by topic."""
+
+    def __init__(self, directory: StateDirectory, timeout_s: float, chosen: Choices) -> None:
+        self._directory, self._chosen = directory, chosen
+        self._settings = GlobalOptions(str(directory.path), timeout_s)
+        self._running = running = KeptMount.require(directory).options
+        network = peer_settings.effective(directory.path, running.listen, running.advertise)
+        self._network = network or peer_settings.decide()
+        self._files = unit.host_files(running.mountpoint)
+        self._key = self._files / "unseal.key"
+        self.notes: dict[str, str] = {}
+
+    def run(self, ticket: str = "", *, changes_port: bool = False) -> dict[str, Any]:
+        """Returns the fields for --json. Raises Failure, an AspenError or OSError."""
+        with _only_run(self._directory):
+            self._choose()
+            self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
+            user_files.sync(self._files)
+            with suppress(errors.Sealed):  # it waits for the current state, which a seal's status does not
+                self._call("setup.shared")
+            self._initialize()
+            self._unseal(ticket)
+            shared = self._call("setup.shared")
+            recipients = self._arrange_backups(shared)
+            words = [*self._arrange_unsealing(), *self._arrange_https(shared, changes_port)]
+            port, names = self._chosen.https_port, self._chosen.https_names
+            self._call("setup.shared", backup_recipients=recipients, https_port=port, https_names=names)
+            https = self._call("setup.show")
+            self._apply(words + (self._arrange_inotify() if self._chosen.inotify else []))
+            try:
+                self._unseal("")
+            except Failure:
+                self.notes["now"] = "the new daemon is sealed: run `aspen secrets unseal`"
+        running, keys = self._running, self._chosen.keys
+        if https:
+            self.notes["HTTPS"] = f"{https['url']}, with a certificate that renews itself"
+            where = f"{running.mountpoint}/secrets/{HTTPS_CA}/ca.pem"
+            self.notes["its CA"] = f"{where}, SHA-256 fingerprint {https['ca_fingerprint']}"
+        return {
+            "cluster": running.name,
+            "name": self._network.name,
+            "mountpoint": running.mountpoint,
+            "state_directory": running.state_dir,
+            "unit": running.unit,
+            "unseal_file": running.of_features["unseal"],
+            "url": https.get("url"),
+            "ca_fingerprint": https.get("ca_fingerprint"),
+            "keys_file": keys if os.path.exists(keys) else None,
+            "backup_recipients": recipients,
+        }
+
+    def _choose(self, **changes: Any) -> None:
+        self._chosen = self._chosen._replace(**changes)
+        choices.write(self._directory.path, self._chosen)
+
+    def _call(self, method: str, **params: Any) -> Any:
+        with self._settings.client() as client:
+            return client.call(method, **params).result
+
+    def _ask(self, operation: str, path: str, **data: Any) -> Any:
+        return ask(self._settings, operation, path, data)["data"]
+
+    # --- the secrets ---
+
+    def _initialize(self) -> None:
+        """Initializes the secrets if there are none, or if an interrupted run has lost their shares."""
+        chosen, file = self._chosen, Path(self._chosen.keys)
+        status = self._ask("read", "sys/seal-status")
+        is_lost = status["initialized"] and chosen.is_initializing and not file.exists()
+        if is_lost or not status["initialized"]:
+            keys_file.check_new(file, self._directory.path)
+            self._choose(is_initializing=True)
+            counts = {"secret_shares": chosen.shares, "secret_threshold": chosen.threshold}
+            with _uninterrupted():
+                self._hand_over(file, again=is_lost, **counts)
+        elif chosen.shares not in (None, status["n"]) or chosen.threshold not in (None, status["t"]):
+            self._choose(shares=None, threshold=None)
+            cause = f"the secrets have {status['n']} shares with a threshold of {status['t']} already"
+            raise Failure(cause, advice="`aspen secrets rekey` changes that")
+        self._choose(is_initializing=False, shares=None, threshold=None)
+
+    def _hand_over(self, file: Path, **request: Any) -> None:
+        try:
+            made = self._ask("update", "sys/init", **request)
+        except Failure as failure:
+            if request["again"] and failure.name == "InvalidArgument":
+                record = self._directory.path / choices.FILE_NAME
+                failure.advice = f"{file} is missing; if you have the shares, delete {record} and repeat this"
+            raise
+        try:
+            keys_file.write(file, self._running.name, made)
+        except OSError as error:
+            self._ask("update", "sys/seal")  # so that nothing is stored under shares that nobody has
+            advice = "nothing is lost: fix that or choose another --keys FILE, and repeat this command"
+            raise Failure(f"{file} cannot be written: {error.strerror}", advice=advice) from None
+
+    def _unseal(self, ticket: str) -> None:
+        """Unseals by this host's key, the ticket, or the shares in the keys file. Raises Failure."""
+        if not self._ask("read", "sys/seal-status")["sealed"]:
+            return
+        cause = "the secrets are sealed on this host"
+        if ticket or self._key.exists():
+            try:
+                self._call("setup.unseal", file=str(self._key), recipient=self._recipient(), ticket=ticket)
+                return
+            except errors.AccessDenied as error:
+                cause += f": {error}"
+        for share in keys_file.shares(Path(self._chosen.keys)) if self._chosen.keys else ():
+            if not self._ask("update", "sys/unseal", key=share)["sealed"]:
+                return
+        raise Failure(cause, advice="run `aspen secrets unseal`, and repeat this command", name="Sealed")
+
+    def _recipient(self) -> str:
+        if not self._key.exists():
+            identity.write_file(self._key, keys_file.new_key().encode())
+        return read_recipient(self._key)
+
+    def _arrange_unsealing(self) -> list[str]:
+        """Returns the mount options, like the other `_arrange` methods for the daemon."""
+        file = self._running.of_features["unseal"] or str(self._key)
+        if not self._chosen.unseals:
+            self.notes["secrets"] = "sealed after each boot, until you run `aspen secrets unseal`"
+            if self._key.exists():
+                self._ask("delete", opener_path(self._network.name, self._recipient()))
+                identity.remove_file(self._key)
+            return ["unseal="] if self._running.of_features["unseal"] else []
+        self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
+        self._key = Path(file)
+        if self._key.parent == self._files or not self._key.exists():  # else it is the administrator's own
+            recipient = self._recipient()
+            self._ask("update", opener_path(self._network.name, recipient), recipient=recipient)
+        return [f"unseal={file}"]
+
+    def _arrange_backups(self, shared: dict[str, Any]) -> list[str]:
+        """Returns the recipients of backups. Only a cluster that has none gets a new key."""
+        if not (recipients := backup_recipients(self._directory)):
+            file = Path(self._chosen.keys)
+            if not shared and not file.exists():
+                keys_file.check_new(file, self._directory.path)
+                keys_file.write(file, self._running.name, {})
+            recipients = [*shared.get("backup_recipients", ())] or [read_recipient(file)]
+            identity.write_file(self._directory.path / RECIPIENTS_FILE, "\n".join([*recipients, ""]).encode())
+        return recipients
+
+    # --- the daemon ---
+
+    def _arrange_https(self, shared: dict[str, Any], changes_port: bool) -> list[str]:
+        running, chosen, file = self._running, self._chosen, str(self._files / "https.pem")
+        if running.http and running.http_cert != file and not changes_port:
+            self._choose(certificate="")
+            self.notes["HTTPS"] = f"your http={running.http} stays as it is; --https-port PORT replaces it"
+            return []
+        served = addresses.parse(running.http, listen=True) if running.http else None
+        port = chosen.https_port or shared.get("https_port") or HTTPS_PORT
+        where = addresses.PeerAddress(addresses.parse(self._network.listen, listen=True).host, port)
+        if served and running.http_cert == file:
+            where = served._replace(port=port) if changes_port else served
+        if not served or served.port != where.port:
+            check_listen([str(where)], "`aspen setup --https-port PORT`")
+        names = chosen.https_names if chosen.https_names is not None else [*(shared.get("https_names") or ())]
+        self._choose(https_port=where.port, https_names=names, host_name=_host_name(), certificate=file)
+        self._call("setup.certify")
+        return [f"http={where}", f"http_cert={file}", f"http_key={file}"]
+
+    def _arrange_inotify(self) -> list[str]:
+        obstacle = "the mount is read-only" if self._running.read_only else echo.obstacle()
+        self.notes["inotify"] = f"off: {obstacle}" if obstacle else "reports the changes of all hosts"
+        return [] if obstacle else ["inotify"]
+
+    def _apply(self, words: Sequence[str]) -> None:
+        """Has the node run with these remembered options, and under the unit."""
+        running, changes = self._running, [join_options(words)]
+        if self._chosen.has_unit and not running.unit:
+            last = last_mount.find(self._directory) or last_mount.LastMount.of(running)
+            kept = tuple(word for word in changed_words(last.options, changes) if not word.endswith("="))
+            last_mount.write(self._directory, last._replace(options=kept))
+            unit.take_over(running)
+        else:
+            if not {*words} <= {*running.words}:
+                readiness.print_warnings(replace_daemon(self._directory, changes)[1].get("warning", ""))
+            if self._chosen.has_unit and running.unit == unit.name(running.mountpoint):
+                unit.enable(running.mountpoint)
+        self._running = running = KeptMount.require(self._directory).options
+        by_hand = boot_advice(running).removeprefix("at boot: ")
+        self.notes["at boot"] = f"mounted by {running.unit}" if running.unit else f"left to you: {by_hand}"
+
+
+def _host_name() -> str:
+    """Returns this host's name, with its domain if the resolver has one."""
+    short, full = socket.gethostname(), socket.getfqdn()
+    return full if full.startswith(f"{short}.") else short
+
+
+@contextmanager
+def _only_run(directory: StateDirectory) -> Iterator[None]:
+    """Excludes a second run, which would take an init in progress for an interrupted one."""
+    descriptor = os.open(directory.path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Failure("another `aspen setup` is running on this host", name="Busy") from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _uninterrupted() -> Iterator[None]:
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -1,0 +1,98 @@
+"""Moves a mounted node under its instance of `aspenfs@.service`."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from aspenfs.cli import umount
+from aspenfs.cli.mount_advice import FSTAB, fstab_entries
+from aspenfs.console.output import Failure
+from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
+from aspenfs.host import identity, user_files
+from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
+
+_WITHOUT: Final = "--no-unit does everything else, and leaves the mount at boot to you"
+
+
+def instance(mountpoint: str) -> str:
+    """Returns what `systemd-escape --path` prints, also on a host without systemd."""
+    path = os.fsencode(mountpoint.strip("/"))
+    return re.sub(rb"^\.|[^\w:./]", lambda found: b"\\x%02x" % found[0][0], path).decode().replace("/", "-")
+
+
+def name(mountpoint: str) -> str:
+    return f"aspenfs@{instance(mountpoint)}.service"
+
+
+def host_files(mountpoint: str) -> Path:
+    """Returns the directory for the host's keys. A copy of the state directory must not include them."""
+    chosen = os.environ.get("ASPEN_CONFIGURATION_DIR") or credentials_directory(os.environ, os.geteuid())
+    return Path(chosen, instance(mountpoint)).absolute()
+
+
+def check(cluster: str, directory: StateDirectory) -> None:
+    """Raises Failure if no unit can mount this node."""
+    if os.geteuid():
+        raise Failure("only root can enable the systemd unit", advice=f"run it with sudo; {_WITHOUT}")
+    if not Path("/run/systemd/system").exists():
+        raise Failure("systemd does not run on this host", advice=_WITHOUT)
+    if any(fstab_entries(cluster, directory)):
+        raise Failure(f"{FSTAB} mounts this node already", advice=f"remove that line; or {_WITHOUT}")
+    _systemctl("cat", "aspenfs@.service", advice="`aspen install-system` installs the unit")
+
+
+def is_enabled(mountpoint: str) -> bool:
+    return not subprocess.run(
+        ["systemctl", "--quiet", "is-enabled", name(mountpoint)], check=False
+    ).returncode
+
+
+def start(mountpoint: str) -> None:
+    unit = name(mountpoint)
+    _systemctl("start", unit, advice=f"`journalctl --unit '{unit}'` has the cause; then repeat this command")
+
+
+def enable(mountpoint: str) -> None:
+    _systemctl("enable", name(mountpoint))
+    user_files.sync(Path("/etc/systemd/system/multi-user.target.wants"))  # systemctl does not sync its link
+
+
+def take_over(running: MountOptions) -> None:
+    """Enables the unit, unmounts the node, and starts it again under the unit. Raises Failure."""
+    _configure(running)
+    enable(running.mountpoint)
+    if umount.main([running.mountpoint]):
+        raise Failure(
+            f"{running.mountpoint} is in use, and must be unmounted once to move under the unit",
+            advice=f"stop the programs that `fuser -vm {running.mountpoint}` lists, and repeat this command",
+            name="Busy",
+        )
+    start(running.mountpoint)
+
+
+def _configure(running: MountOptions) -> None:
+    """Adds what the node does not remember to the unit's file, in which the last assignment wins."""
+    words = [word for word in running.words if is_for_daemon(word) and not is_remembered(word)]
+    file = Path(f"{host_files(running.mountpoint)}.conf")
+    old = text = file.read_text() if file.exists() else ""
+    for variable, value, default in (
+        ("ASPEN_STATE_DIR", running.state_dir, str(ROOT_STATE_DIR)),
+        ("ASPEN_SPEC", f".:{running.subtree}", ".:/"),
+        ("ASPEN_OPTIONS", join_options(words) or "rw", "rw"),
+    ):
+        line = '{}="{}"\n'.format(variable, re.sub(r'["\\]', r"\\\g<0>", value))
+        last = re.findall(rf"(?m)^\s*({variable}\b.*\n?)", old)[-1:]
+        if last != [line] and (last or value != default):
+            text = f"{text.rstrip()}\n{line}".lstrip()
+    if text != old:
+        identity.write_file(file, text.encode())
+        file.chmod(0o644)  # the commands of other users find the node by it
+
+
+def _systemctl(*words: str, advice: str = "") -> None:
+    done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
+    if done.returncode:
+        cause = done.stderr.strip().partition("\n")[0]
+        raise Failure(f"systemctl {words[0]} has failed: {cause}", advice=advice)

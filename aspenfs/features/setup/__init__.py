@@ -1,0 +1,1 @@
+"""The daemon's part of `aspen setup`: tickets that open the secrets, and certificates for HTTPS."""

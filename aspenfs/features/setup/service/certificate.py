@@ -1,0 +1,122 @@
+"""Issues this host's certificate for HTTPS from the cluster's PKI engine, and renews it.
+
+Key and chain are one file on the host's own disk, so they always match, and a sealed node can serve them.
+Unlike the certificates in secrets/, which any member renews, only the host itself renews this one. So the
+certificate of a removed or stolen host expires, and each renewal has a new key and the current addresses.
+"""
+
+import ipaddress
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+from cryptography import x509
+
+from aspenfs import errors
+from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.access.core.router import AccessCore
+from aspenfs.features.setup.service import choices
+from aspenfs.features.setup.service.requests import as_root
+from aspenfs.host import identity
+from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 5.0
+_AFTER_REFUSAL_S: Final = 60.0  # since each attempt is an audit record
+_ROLE: Final = "hosts"
+_CA_TTL, _TTL = "175200h", "2160h"  # 20 years, like the CA between the nodes; 90 days
+
+
+async def create_authority(core: AccessCore, cluster: str) -> None:
+    """Creates the engine, its root and its role, each unless it exists."""
+    if f"{HTTPS_CA}/" not in await as_root(core, "read", "sys/mounts"):
+        purpose = "certificates of the hosts for HTTPS"
+        await as_root(core, "update", f"sys/mounts/{HTTPS_CA}", type="pki", description=purpose)
+    if not (await as_root(core, "read", f"{HTTPS_CA}/config/issuers"))["default"]:
+        root = {"common_name": f"aspenfs {cluster[:46]} HTTPS CA", "key_type": "ec", "ttl": _CA_TTL}
+        await as_root(core, "update", f"{HTTPS_CA}/root/generate/internal", **root)
+    try:
+        await as_root(core, "read", f"{HTTPS_CA}/roles/{_ROLE}")
+    except errors.NotFound:
+        role = {"allow_any_name": True, "enforce_hostnames": False, "client_flag": False, "key_type": "ec"}
+        await as_root(core, "update", f"{HTTPS_CA}/roles/{_ROLE}", ttl=_TTL, max_ttl=_TTL, **role)
+
+
+class HostCertificate:
+    """The certificate that `setup.json` names, and the feature's `Monitor`.
+
+    `advertised` returns the hosts in the node's addresses.
+    """
+
+    def __init__(self, core: AccessCore, directory: Path, advertised: Callable[[], Sequence[str]]) -> None:
+        self._core, self._directory, self._advertised = core, directory, advertised
+        self._failure = ""
+        self._issuing = trio.Lock()
+
+    async def run(self) -> None:
+        # `aspen setup` replaces the daemon when it turns HTTPS on.
+        if await trio.Path(self._directory, choices.FILE_NAME).exists():
+            await repeat(LOOK_S, self.renew_if_due)
+
+    async def renew_if_due(self) -> float | None:
+        """Returns the seconds until the next attempt, if that has to wait longer than usual."""
+        try:
+            await self.issue(only_if_due=True)
+        except (errors.SyncFailed, errors.Closed):
+            raise
+        except (errors.AspenError, OSError) as error:
+            self._failure = str(error) or type(error).__name__
+            return None if isinstance(error, errors.Sealed | errors.ClusterError) else _AFTER_REFUSAL_S
+        self._failure = ""
+        return None
+
+    async def issue(self, *, only_if_due: bool = False) -> None:
+        """Replaces the file. It is due after half of its lifetime, and if it is damaged or lacks a name."""
+        async with self._issuing:
+            chosen = await trio.to_thread.run_sync(choices.read, self._directory)
+            if chosen is None or not chosen.certificate:
+                return
+            file, short = Path(chosen.certificate), chosen.host_name.partition(".")[0]
+            hosts = *(chosen.https_names or ()), chosen.host_name, short, *self._advertised()
+            names, addresses = _split([*hosts, "localhost", "127.0.0.1"])
+            if only_if_due and await trio.to_thread.run_sync(self._is_current, file, {*names, *addresses}):
+                return
+            wanted = {"common_name": short, "alt_names": names, "ip_sans": addresses}
+            made = await as_root(self._core, "update", f"{HTTPS_CA}/issue/{_ROLE}", **wanted)
+            text = "\n".join([made["certificate"], *made["ca_chain"], made["private_key"], ""])
+            await trio.to_thread.run_sync(identity.write_file, file, text.encode())
+            self._failure = ""
+            log.info("issued the certificate for HTTPS serial=%s file=%s", made["serial_number"], file)
+
+    def _is_current(self, file: Path, hosts: set[str]) -> bool:
+        with suppress(OSError, ValueError, x509.ExtensionNotFound):
+            found = x509.load_pem_x509_certificate(file.read_bytes())
+            start_s, end_s = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
+            named = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            is_young = start_s <= self._core.clock.time_ns() / 1e9 < (start_s + end_s) / 2
+            return is_young and hosts <= {str(one.value).lower() for one in named}
+        return False
+
+    def warnings(self) -> list[ClusterProblem]:
+        cause = f"the certificate for HTTPS is due, but cannot be renewed: {self._failure}"
+        advice = "fix that, and the node tries again; `aspen setup` recreates a deleted role or CA"
+        return [ClusterProblem(cause, advice)] if self._failure else []
+
+    def series(self) -> dict[str, float]:
+        return {}
+
+
+def _split(hosts: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Returns the names and the IP addresses, as a certificate spells them."""
+    names, addresses = [], []
+    for host in hosts:
+        try:
+            addresses.append(str(ipaddress.ip_address(host.partition("%")[0])))
+        except ValueError:
+            names.append(host.lower().rstrip("."))
+    return sorted({*names}), sorted({*addresses})

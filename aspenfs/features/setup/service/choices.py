@@ -1,0 +1,42 @@
+"""Reads and writes `setup.json` in the state directory, which has this host's choices for `aspen setup`."""
+
+import json
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.host import identity
+
+FILE_NAME: Final = "setup.json"
+
+
+class Choices(NamedTuple):
+    """`None` stands for the cluster's setting, or else for the default."""
+
+    keys: str = ""  # the file in which the shares and the backup key are handed over
+    shares: int | None = None
+    threshold: int | None = None
+    is_initializing: bool = False  # secrets may exist whose shares have not reached `keys`
+    has_unit: bool = True
+    unseals: bool = True
+    inotify: bool = True
+    https_port: int | None = None
+    https_names: list[str] | None = None
+    host_name: str = ""  # fully qualified
+    certificate: str = ""  # the file with key and chain, which the daemon renews
+
+
+def read(directory: Path) -> Choices | None:
+    """Returns None for a node that was never set up. Raises Corrupt or OSError."""
+    path = directory / FILE_NAME
+    try:
+        fields = json.loads(path.read_bytes())
+        return Choices(**{name: value for name, value in fields.items() if name in Choices._fields})
+    except FileNotFoundError:
+        return None
+    except (ValueError, AttributeError) as error:
+        raise errors.Corrupt(str(path), 0, str(error), "delete it, and run `aspen setup` again") from None
+
+
+def write(directory: Path, choices: Choices) -> None:
+    identity.write_file(directory / FILE_NAME, json.dumps(choices._asdict()).encode() + b"\n")

@@ -1,0 +1,63 @@
+"""Gives the node that has joined with a certain ticket one opener of its own.
+
+    secrets.unseal.ticket    [node, the ticket's secret, age recipient]  ->  nil
+
+The ticket holds no key, so it is worthless once it is used, revoked or expired. A sealed member can read and
+write every row that is in clear. Therefore the grant is in a sealed row, and redeeming it takes the ticket's
+secret, of which the cluster has only a hash:
+
+    setup/grants    {hash of the ticket in hex: [expiry in ns, the recipient that is being added or ""]}
+"""
+
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.access.core.request import JSON
+from aspenfs.access.core.router import AccessCore
+from aspenfs.cluster.peers import tickets
+from aspenfs.crypto.age.keys import recipient as parse_recipient
+from aspenfs.features.setup.service.requests import as_root, change_row
+
+KIND: Final = "secrets.unseal.ticket"
+CATCH_UP_NS: Final = 6 * 3600 * 10**9  # after the ticket's expiry, for a node that joined before it
+_ROW: Final = "setup/grants"
+_REFUSED: Final = "this ticket does not open the secrets, or it is used, revoked or expired"
+
+
+def opener_path(host: str, recipient: str) -> str:
+    """Returns the path of a host's opener. It has the end of the key, since hosts can share a name."""
+    return f"sys/openers/{host}-{recipient[-8:]}"
+
+
+async def grant(core: AccessCore, ticket_hash: bytes) -> None:
+    """Lets an unused ticket open the secrets. Raises Sealed or NotFound."""
+
+    def add(grants: JSON) -> JSON:
+        found = tickets.find(core.store, ticket_hash)
+        if found is None or found[0].node:
+            raise errors.NotFound("the ticket is used or revoked")
+        valid = {name: one for name, one in grants.items() if one[0] > core.clock.time_ns()}
+        return {ticket_hash.hex(): [found[0].expires_ns + CATCH_UP_NS, ""], **valid}
+
+    await change_row(core, _ROW, add)
+
+
+async def redeem(core: AccessCore, ticket_hash: bytes, node: int, host: str, recipient: str) -> None:
+    """Adds the opener, and deletes the grant. After a failure it can be repeated for the same recipient.
+
+    Raises Sealed, InvalidArgument or AccessDenied.
+    """
+    name, recipient = ticket_hash.hex(), str(parse_recipient(recipient))
+
+    def reserve(grants: JSON) -> JSON:
+        found = tickets.find(core.store, ticket_hash)
+        if found is None or found[0].node != node:
+            raise errors.AccessDenied(_REFUSED)
+        expires_ns, reserved = grants.get(name, (0, ""))
+        if expires_ns <= core.clock.time_ns() or reserved not in ("", recipient):
+            raise errors.AccessDenied(_REFUSED)
+        return {**grants, name: [expires_ns, recipient]}
+
+    await change_row(core, _ROW, reserve)
+    await as_root(core, "update", opener_path(host, recipient), recipient=recipient)
+    await change_row(core, _ROW, lambda grants: {key: one for key, one in grants.items() if key != name})

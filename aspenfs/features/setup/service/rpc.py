@@ -1,0 +1,115 @@
+"""The control methods behind `aspen setup`; see `docs/dev/design/control-socket.md`. All are for root."""
+
+import hashlib
+import ssl
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.access.core import fields
+from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.access.core.request import JSON
+from aspenfs.access.core.router import AccessCore
+from aspenfs.cluster.peers import addresses, tickets
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.control.command import Call, Command
+from aspenfs.control.keepalive import with_keepalive
+from aspenfs.features.resources import Resources
+from aspenfs.features.setup.service import choices, grants
+from aspenfs.features.setup.service.certificate import HostCertificate, create_authority
+from aspenfs.features.setup.service.requests import as_root, change_row
+
+_SHARED_ROW: Final = "setup/shared"
+_ANSWER_S: Final = 20.0  # for the three commits of `grants.redeem`
+
+
+class SetupMethods:
+    def __init__(self, resources: Resources) -> None:
+        self._resources, self._core = resources, resources.part(AccessCore)
+        self._cluster, _, self._cluster_id = resources.cluster.rpartition("/")
+        self.certificate = HostCertificate(self._core, resources.directory, self._advertised)
+        if resources.peers is not None:
+            resources.peers.handle(grants.KIND, self._answer)
+
+    def commands(self) -> Mapping[str, Command]:
+        return {
+            "ticket.grant": Command(self._grant),
+            "setup.unseal": Command(with_keepalive(self._unseal)),
+            "setup.shared": Command(self._shared),
+            "setup.certify": Command(with_keepalive(self._certify)),
+            "setup.show": Command(self._show),
+        }
+
+    async def _grant(self, call: Call) -> None:
+        await grants.grant(self._core, tickets.decode(fields.text(call.params, "ticket")).hash)
+
+    async def _unseal(self, call: Call) -> None:
+        """Unseals with the key in `file`. If that fails, `ticket` makes its `recipient` an opener."""
+        try:
+            await self._unseal_by_file(call)
+        except errors.AccessDenied:
+            if not (ticket := fields.text(call.params, "ticket", "")):
+                raise
+            causes = await self._redeem(tickets.decode(ticket).secret, fields.text(call.params, "recipient"))
+            with suppress(errors.AccessDenied):  # also after a failure, since an answer may have been lost
+                return await self._unseal_by_file(call)
+            raise errors.AccessDenied(f"no member has opened the secrets: {'; '.join(causes)}") from None
+
+    async def _unseal_by_file(self, call: Call) -> None:
+        await self._core.store.barrier()
+        await self._core.seal.unseal_by_file(fields.text(call.params, "file"))
+
+    async def _redeem(self, secret: bytes, recipient: str) -> list[str]:
+        """Sends the ticket to one member after the other, and returns the errors before the first success."""
+        peers, own, causes = self._resources.peers, self._core.store.node_id, []
+        assert peers is not None
+        for node, member in sorted(self._resources.view().members.items()):
+            if node != own:
+                try:
+                    await peers.request(node, grants.KIND, [own, secret, recipient], timeout_s=_ANSWER_S)
+                    break
+                except errors.AspenError as error:
+                    causes.append(f"{member.name}: {error}")
+        return causes
+
+    async def _answer(self, sender: Any, body: Any) -> None:
+        """Answers `grants.KIND`. The secret is the proof, so another member may have forwarded it."""
+        await self._core.store.barrier()
+        members = self._resources.view().members
+        match body:
+            case (int() as node, bytes() as secret, str() as recipient) if node in members:
+                ticket_hash = tickets.secret_hash(bytes.fromhex(self._cluster_id), secret)
+                return await grants.redeem(self._core, ticket_hash, node, members[node].name, recipient)
+        raise errors.InvalidArgument("not the ticket of a member")
+
+    async def _shared(self, call: Call) -> JSON:
+        """Adds the parameters to the settings that further hosts inherit, and returns all of them."""
+        return await change_row(self._core, _SHARED_ROW, lambda shared: {**shared, **call.params})
+
+    async def _certify(self, call: Call) -> None:
+        await create_authority(self._core, self._cluster)
+        try:
+            await self.certificate.issue()
+        except OSError as error:
+            raise errors.Unavailable(f"the certificate cannot be saved: {error}") from None
+
+    async def _show(self, call: Call) -> JSON:
+        """Returns where people log in, and the CA's fingerprint; {} if the certificate is not from there."""
+        chosen = choices.read(self._resources.directory)
+        if chosen is None or not chosen.certificate:
+            return {}
+        authority = (await as_root(self._core, "read", f"{HTTPS_CA}/cert/ca"))["certificate"]
+        host = (*(chosen.https_names or ()), *self._advertised(), chosen.host_name)[0]
+        return {
+            "url": f"https://{addresses.PeerAddress(host, chosen.https_port or 0)}",
+            "ca_fingerprint": hashlib.sha256(ssl.PEM_cert_to_DER_cert(authority)).hexdigest(),
+        }
+
+    def _advertised(self) -> list[str]:
+        """Returns the hosts in this node's addresses, or in those that it gets at its next start."""
+        network = self._resources.clients
+        found = network.addresses().get(self._core.store.node_id) if network is not None else None
+        if not found and (planned := peer_settings.read(self._resources.directory)):
+            found = planned.advertise
+        return [addresses.parse(one, own=True).host for one in found or ()]

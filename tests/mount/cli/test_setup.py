@@ -1,0 +1,108 @@
+"""`aspen setup` and what follows it, without systemd. `tools/stress boot` runs the same under the unit."""
+
+import fcntl
+import json
+import re
+import sys
+
+import pytest
+
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import read_pid
+from tests.support.mount.networks import HostNetwork, namespaces_work
+from tests.support.sizes import long_only
+
+pytestmark = pytest.mark.skipif(not namespaces_work(), reason="hosts need network namespaces")
+
+# Runs `aspen`, and kills it just before it renames the draft of the file that the first argument names.
+KILLED = """
+import os, sys
+from aspenfs.cli.aspen import main
+name = sys.argv.pop(1)
+sys.addaudithook(lambda event, at: event == "os.rename" and str(at[1]).endswith(name) and os._exit(137))
+main()
+"""
+
+
+@pytest.fixture
+def hosts():
+    with Cluster(2, network=HostNetwork(2)) as cluster:
+        for node in cluster:
+            node.extra = dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "ASPEN_CONFIGURATION_DIR"), str(node.base))
+        yield cluster
+
+
+def line(node, *words):
+    return *words, str(node.mountpoint), *node.addresses, "--no-unit", "--json"
+
+
+def finish(node, *words):
+    made = json.loads(node.aspen(*line(node, *words)))
+    node.pid = read_pid(node.state / "daemon.pid")
+    return made
+
+
+def assert_shares_unseal(node, keys):
+    node.aspen("secrets", "seal")
+    shares = "\n".join(re.findall("# share .*", keys))
+    assert b"are open" in node.aspen("secrets", "unseal", stdin=shares.encode())
+
+
+def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(hosts):
+    a, b = hosts
+    (a.base / "demo-keys.txt.new").mkdir()  # so the first shares cannot be written
+    assert "nothing is lost" in a.refused(*line(a, "setup", "demo"))
+    assert "sealed" in a.refused("secrets", "put", "secret/a", "b=c")
+    (a.base / "demo-keys.txt.new").rmdir()
+    first = finish(a, "setup", "demo")
+    keys = (a.base / "demo-keys.txt").read_text()
+    (a.base / "demo-keys.txt").unlink()
+    assert finish(a, "setup", "demo") == first | {"keys_file": None}
+    assert_shares_unseal(a, keys)
+
+    second = finish(b, "join", hosts.ticket("--setup"))
+    assert (b.state / "backup-recipients").read_text().split() == first["backup_recipients"]
+    assert len(a.aspen("secrets", "opener", "ls").split()) == 2
+    ann = json.loads(b.aspen("account", "add", "ann", "--json"))
+    assert "a user ann already" in a.refused("account", "add", "ann")
+    a.aspen("identity", "link", "bob", "unix:70001")
+    assert "an identity bob already" in a.refused("account", "add", "bob")
+    login, password = ann["login"].split()[1:], ann["password"].encode()
+    assert "another fingerprint" in a.refused(*login[:-1], "0" * 64, stdin=password)
+    a.aspen(*login, stdin=password)
+    a.extra["ASPEN_ADDRESS"] = second["url"]
+    a.aspen("forge", "create", "ann/notes")
+    assert "denied" in a.refused("secrets", "read", "secret/data/a")
+    clone = "git", "clone", f"{second['url']}/forge/ann/notes.git", f"{a.base}/notes"
+    a.run("env", "-u", "GIT_SSL_CAINFO", "no_proxy=*", *clone)
+
+
+@long_only
+def test_setup_and_join_go_on_after_a_kill_at_each_file(hosts):
+    def killed(node, names, *words):
+        for name in names.split():
+            done = node.run(sys.executable, "-c", KILLED, name, *line(node, *words), check=False)
+            assert done.returncode == 137, (name, done)
+        return finish(node, *words)
+
+    a, b = hosts
+    killed(a, "cluster.json peer.json setup.json keys.txt backup-recipients unseal.key", "setup", "demo")
+    killed(b, "cluster.json peer.json unseal.key backup-recipients", "join", hosts.ticket("--setup"))
+    b.kill()
+    b.start().aspen("secrets", "status")
+    assert_shares_unseal(b, (a.base / "demo-keys.txt").read_text())
+    assert json.loads(b.aspen("setup", "--no-unseal-at-boot", "--json"))["unseal_file"] is None
+    assert len(a.aspen("secrets", "opener", "ls").split()) == 1
+
+
+@long_only
+def test_a_joinable_node_opens_no_port_and_later_shares_the_locks_that_it_holds(hosts):
+    a, b = hosts
+    a.start("create,joinable")
+    assert a.run("ss", "-Hltun").stdout == b""
+    with open(a.mountpoint / "files/lock", "w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        b.join(hosts.ticket())
+        assert b.sh("flock -n -E 9 files/lock true || echo $?") == "9\n"
+    b.sh("flock files/lock true")
+    hosts.wait_healthy()
