@@ -3,6 +3,7 @@
     tools/stress boot [--steps NAME,...]      the checks; exits 1 at the first that fails
     tools/stress boot --shell                 a root shell on a fresh host, to try the manual
     tools/stress boot --wait                  the same host without a shell; prints how to enter it
+    tools/stress boot --hosts                 the four fresh hosts of the step `production`, to try that page
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
 Debian with the packages systemd-container and debootstrap. docs/dev/stress.md is the manual.
@@ -19,6 +20,7 @@ from contextlib import closing, suppress
 
 from aspenfs.limits import UNSEAL_MAJORITY_S
 from tests.support.waiting import wait_for
+from tools.stress_runs import production
 from tools.stress_runs.container import BOOT_S, Container, add_root_arguments, prepare_root
 
 UNIT = "aspenfs@mnt-aspen.service"
@@ -372,23 +374,31 @@ STEPS: dict[str, Callable[[Container], None]] = {
 }
 
 
+ABOUT = {name: step.__doc__ for name, step in {"production": production.check, **STEPS}.items()}
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "steps:\n" + "\n".join(f"  {name:10} {step.__doc__}" for name, step in STEPS.items())
+    parser.epilog = "steps:\n" + "\n".join(f"  {name:10} {text}" for name, text in ABOUT.items())
     way = parser.add_mutually_exclusive_group()
-    way.add_argument("--steps", type=names, default=list(STEPS), metavar="NAME,...", help="only these")
+    way.add_argument("--steps", type=names, default=list(ABOUT), metavar="NAME,...", help="only these")
     way.add_argument("--shell", action="store_true", help="a shell there; `reboot` works, `exit` ends it all")
     way.add_argument("--wait", action="store_true", help="keep the host running until SIGINT or SIGTERM")
+    way.add_argument("--hosts", action="store_true", help="likewise four hosts; SIGUSR1 cuts their power")
     add_root_arguments(parser, "boot-root")
 
 
 def names(text: str) -> list[str]:
-    if unknown := set(text.split(",")) - set(STEPS):
-        raise argparse.ArgumentTypeError(f"no step {min(unknown)}; there are {', '.join(STEPS)}")
+    if unknown := set(text.split(",")) - set(ABOUT):
+        raise argparse.ArgumentTypeError(f"no step {min(unknown)}; there are {', '.join(ABOUT)}")
     return text.split(",")
 
 
 def run(arguments: argparse.Namespace) -> int:
     prepare_root(arguments)
+    if arguments.hosts:
+        with production.hosts(arguments.root) as boxes, suppress(KeyboardInterrupt):
+            production.visit(boxes)
+        return 0
     if arguments.shell or arguments.wait:
         with closing(Container()) as box, suppress(KeyboardInterrupt):
             box.install(arguments.root)
@@ -396,25 +406,31 @@ def run(arguments: argparse.Namespace) -> int:
             visit(box, has_shell=arguments.shell)
         return 0
     for name in arguments.steps:
-        print(f"{name}: {STEPS[name].__doc__}", flush=True)
+        print(f"{name}: {ABOUT[name]}", flush=True)
         began = time.monotonic()
-        with closing(Container()) as box:
-            box.install(arguments.root)
-            box.boot()
-            if not passes(STEPS[name], box):
-                return 1
+        if name == "production":
+            with production.hosts(arguments.root) as boxes:
+                is_passed = passes(name, production.check, *boxes)
+        else:
+            with closing(Container()) as box:
+                box.install(arguments.root)
+                box.boot()
+                is_passed = passes(name, STEPS[name], box)
+        if not is_passed:
+            return 1
         print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
     return 0
 
 
-def passes(step: Callable[[Container], None], box: Container) -> bool:
+def passes(name: str, step: Callable[..., None], *boxes: Container) -> bool:
     try:
-        step(box)
+        step(*boxes)
     except (AssertionError, subprocess.TimeoutExpired):
         sys.excepthook(*sys.exc_info())
-        if box.is_running:
-            print(box.sh("journalctl --no-pager --lines=40", check=False))
-        print(f"FINDING in the step {step.__name__}")
+        for box in boxes:
+            if box.is_running:
+                print(box.sh("journalctl --no-pager --lines=40", check=False))
+        print(f"FINDING in the step {name}")
         return False
     return True
 

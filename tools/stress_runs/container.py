@@ -82,18 +82,26 @@ def build_root(path: Path, mirror: str, packages: str) -> None:
 class Container:
     """Not running until `boot`. Close it, whatever happens."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "box", namespace: str = "") -> None:
+        """`namespace` is the file of a network namespace, for a host that reaches others."""
+        self.name, self._namespace = name, namespace
         self.base = Path(tempfile.mkdtemp(prefix="aspen-boot-"))
         self.root, self.enter, self.console = self.base / "root", self.base / "enter", self.base / "console"
         self.pid = 0  # of its systemd
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._groups: list[Path] = []
 
-    def install(self, pristine: Path) -> None:
+    def _make_root(self, pristine: Path) -> None:
         subprocess.run(["cp", "-a", "--reflink=auto", str(pristine), str(self.root)], check=True)
+
+    def _remove_files(self) -> None:
+        shutil.rmtree(self.base)
+
+    def install(self, pristine: Path) -> None:
+        self._make_root(pristine)
         self.write("/etc/profile.d/aspenfs.sh", PROFILE)
-        self.write("/etc/hostname", "box\n")
-        self.write("/etc/hosts", "127.0.0.1 localhost box\n")
+        self.write("/etc/hostname", f"{self.name}\n")
+        self.write("/etc/hosts", f"127.0.0.1 localhost\n127.0.1.1 {self.name}\n")
         self.write("/etc/fstab", "")
         self.write("/etc/tmpfiles.d/tmp.conf", "")  # the checkout may be below /tmp
         self.enter.write_text(ENTER.format(base=self.base, path=shlex.quote(PATH)))
@@ -137,9 +145,9 @@ class Container:
             "--boot",
             "--quiet",
             f"--directory={self.root}",
-            f"--machine=aspen-boot-{os.getpid()}",
+            f"--machine=aspen-boot-{os.getpid()}-{self.name}",
             "--register=no",
-            "--private-network",
+            f"--network-namespace-path={self._namespace}" if self._namespace else "--private-network",
             "--link-journal=no",
             "--resolv-conf=off",
             "--console=read-only",
@@ -152,6 +160,10 @@ class Container:
 
     def boot(self) -> None:
         """Returns when systemd has started all units, or failed to."""
+        self.power_on()
+        self.sh("true")
+
+    def power_on(self) -> None:
         self._remove_groups(keep_top=True)
         with self.console.open("ab") as console:
             self._nspawn = nspawn = subprocess.Popen(
@@ -165,7 +177,6 @@ class Container:
         self.pid = self._find_systemd()
         assert self.pid, f"the container does not boot:\n{self.console.read_text(errors='replace')[-2000:]}"
         (self.base / "pid").write_text(str(self.pid))
-        self.sh("true")
 
     def _find_systemd(self) -> int:
         assert self._nspawn is not None
@@ -204,7 +215,7 @@ class Container:
         self.kill()
         wait_for(lambda: not self.pid or not alive(self.pid), BOOT_S)
         self._remove_groups(keep_top=False)
-        shutil.rmtree(self.base)
+        self._remove_files()
 
     def _remove_groups(self, *, keep_top: bool) -> None:
         for group in self._groups:
