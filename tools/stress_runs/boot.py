@@ -6,7 +6,7 @@
     tools/stress boot --hosts                 the four fresh hosts of the step `production`, to try that page
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
-Debian with the packages systemd-container and debootstrap. docs/dev/stress.md is the manual.
+Debian with the packages systemd-container and debootstrap. docs/dev/testing.md is the manual.
 """
 
 import argparse

@@ -7,9 +7,8 @@ from aspenfs.cluster.peers import tickets
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.setup.service import grants
 from aspenfs.state_machine.types import put
+from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
-
-pytestmark = pytest.mark.trio
 
 HASH, NODE = bytes(32), 7
 OWN, OTHER = (str(X25519Identity(bytes([byte]) * 32).recipient) for byte in (1, 2))
@@ -36,6 +35,7 @@ async def assert_refused(secrets, recipient=OWN):
     assert not secrets.core.seal.needed().wraps
 
 
+@in_trio
 async def test_a_removed_opener_cannot_be_had_again():
     secrets = await joined()
     await grants.redeem(secrets.core, HASH, NODE, "b", OWN)
@@ -44,10 +44,12 @@ async def test_a_removed_opener_cannot_be_had_again():
     await assert_refused(secrets)
 
 
+@in_trio
 async def test_an_ordinary_ticket_opens_nothing():
     await assert_refused(await joined(is_granted=False))
 
 
+@in_trio
 async def test_a_revoked_ticket_opens_nothing():
     secrets = await joined()
     await secrets.store.txn([], [tickets.withdraw(HASH)])
@@ -55,12 +57,14 @@ async def test_a_revoked_ticket_opens_nothing():
 
 
 @pytest.mark.parametrize("node", [0, NODE + 1])
+@in_trio
 async def test_a_ticket_opens_nothing_for_a_node_that_has_not_joined_with_it(node):
     secrets = await joined()
     await write_ticket(secrets, node)
     await assert_refused(secrets)
 
 
+@in_trio
 async def test_a_grant_expires_whatever_the_row_in_clear_says():
     secrets = await joined()
     secrets.clock.advance_ms(1000 + grants.CATCH_UP_NS // 10**6)
@@ -68,6 +72,7 @@ async def test_a_grant_expires_whatever_the_row_in_clear_says():
     await assert_refused(secrets)
 
 
+@in_trio
 async def test_a_failed_attempt_can_be_repeated_only_with_the_same_key():
     secrets = await joined()
     with pytest.raises(errors.InvalidArgument, match="not a path"):

@@ -2,18 +2,16 @@
 
 import subprocess
 
-import pytest
-
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.certificate import HostCertificate, create_authority
 from aspenfs.web.certificate import ReloadingCertificate
+from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
-
-pytestmark = pytest.mark.trio
 
 DAY_MS = 86_400_000
 
 
+@in_trio
 async def test_it_is_renewed_after_half_its_life_a_new_address_and_damage(tmp_path):
     secrets, file, addresses = await Secrets().init(), tmp_path / "https.pem", ["192.0.2.1", "2001:db8::1"]
     chosen = choices.Choices(https_names=["Git.example.org"], host_name="A_1.lan", certificate=str(file))
