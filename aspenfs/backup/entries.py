@@ -28,7 +28,7 @@ class _StateStore(MemoryStore):
     def __init__(self, state: State) -> None:
         super().__init__(SystemClock(), SystemEntropy(), trio.Event)
         self.engine = Engine(state, SystemClock(), SystemEntropy(), trio.Event)
-        self.get, self.range = self.engine.get, self.engine.range
+        self.get, self.range, self.page = self.engine.get, self.engine.range, self.engine.page
 
 
 class BackupEntries:

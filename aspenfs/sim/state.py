@@ -7,7 +7,7 @@ replaces the old one in one durable step.
 """
 
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from aspenfs.cluster.consensus.driver import decode_configuration, encode_configuration
 from aspenfs.cluster.raft.types import Configuration
@@ -44,6 +44,11 @@ class SimState:
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
         return self._memory.items(start, end, reverse=reverse)
+
+    heads = items
+
+    def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
+        return self._memory.keys(start, end, limit)
 
     def meta(self, name: str) -> bytes | None:
         return self._meta.get(name)

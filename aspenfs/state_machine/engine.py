@@ -18,15 +18,16 @@ from itertools import islice
 from aspenfs import errors
 from aspenfs.limits import HANDOVER_TTL_MS, LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine import commands, history, journal, keys, leases, levels, snapshots
+from aspenfs.state_machine import commands, history, journal, keys, leases, levels, ranges, snapshots
 from aspenfs.state_machine.apply import evaluate
 from aspenfs.state_machine.commands import TXN, Command
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX, HistorySize
 from aspenfs.state_machine.leases import Lease
 from aspenfs.state_machine.log_clock import LogClock
 from aspenfs.state_machine.overlay import Overlay
+from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.speculative import writers
-from aspenfs.state_machine.state import Effect, Outcome, State, first
+from aspenfs.state_machine.state import Effect, Listable, Outcome, first
 from aspenfs.state_machine.types import Batch, Compare, Event, Operation, Record, prefix_end
 from aspenfs.state_machine.watch import Signal, Watcher, WatchHub
 
@@ -44,7 +45,7 @@ class Engine:
 
     def __init__(
         self,
-        base: State,
+        base: Listable,
         clock: Clock,
         entropy: Entropy,
         event_factory: Callable[[], Signal],
@@ -386,19 +387,28 @@ class Engine:
         keys_only: bool = False,
         reverse: bool = False,
     ) -> list[tuple[bytes, Record]]:
-        start = max(start, keys.USER_START)
         if limit < 0:
             raise errors.InvalidArgument(f"limit {limit}")
-        if revision is not None and self._is_old(revision, keys.keyspace_with_history(start, end)):
-            items = history.items_at(self.overlay, start, end, revision, reverse=reverse)
-        elif end and start >= end:
-            return []
-        else:
-            items = (self.visible if revision is None else self.overlay).items(start, end, reverse=reverse)
-        rows = list(islice(items, limit) if limit else items)
+        items = islice(self._items(start, end, revision, keys_only, reverse), limit or None)
         if keys_only:
-            return [(key, Record(b"", *record[1:])) for key, record in rows]
-        return rows
+            return [(key, Record(b"", *record[1:])) for key, record in items]
+        return list(items)
+
+    def page(
+        self, start: bytes, end: bytes, limit: int, *, revision: int | None = None, keys_only: bool = False
+    ) -> RangePage:
+        return ranges.page(self._items(start, end, revision, keys_only, False), limit, keys_only=keys_only)
+
+    def _items(
+        self, start: bytes, end: bytes, revision: int | None, keys_only: bool, reverse: bool
+    ) -> ranges.Items:
+        start = max(start, keys.USER_START)
+        if revision is not None and self._is_old(revision, keys.keyspace_with_history(start, end)):
+            return ranges.items_at(self.overlay, start, end, revision, keys_only=keys_only, reverse=reverse)
+        if end and start >= end:
+            return iter(())
+        state = self.visible if revision is None else self.overlay
+        return (state.heads if keys_only else state.items)(start, end, reverse=reverse)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         start = max(start, keys.USER_START)

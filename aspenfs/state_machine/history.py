@@ -215,7 +215,7 @@ def next_batch(
     rows = state.items(keys.changed_key(from_revision), keys.changed_key(upto + 1))
     for _, row in islice(rows, COMPACT_REVISIONS_MAX):
         at = row.mod_revision
-        events = [_event(state, change, at) for change in _changes(row) if start <= change.key < end]
+        events = [_event(state, change, at) for change in changes(row) if start <= change.key < end]
         if events:
             return at + 1, Batch(at, events)
         from_revision = at + 1
@@ -236,5 +236,6 @@ def _event(state: State, change: ChangedKey, at: int) -> Event:
     )
 
 
-def _changes(row: Record) -> list[ChangedKey]:
+def changes(row: Record) -> list[ChangedKey]:
+    """Decodes the row of a revision."""
     return [ChangedKey(*fields) for fields in msgpack.unpackb(row.value)]

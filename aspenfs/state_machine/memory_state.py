@@ -1,11 +1,11 @@
 """A `State` in memory: a sorted map, for tests and simulation."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
 from sortedcontainers import SortedDict
 
-from aspenfs.state_machine.state import Effect
+from aspenfs.state_machine.state import Effect, first_keys
 from aspenfs.state_machine.types import Record
 
 _CHUNK = 64
@@ -31,6 +31,12 @@ class MemoryState:
                 end = chunk[-1][0]
             else:
                 start = chunk[-1][0] + b"\x00"
+
+    def heads(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        return self.items(start, end, reverse=reverse)
+
+    def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
+        return first_keys(self._records.irange(start, end, (True, False)), end, limit)
 
     def apply(self, effects: Iterable[Effect]) -> None:
         """Applies the effects of committed entries."""

@@ -61,7 +61,7 @@ class MemoryStore:
         )
         self._journal = journal
         self.get = self.engine.get
-        self.range = self.engine.range
+        self.range, self.page = self.engine.range, self.engine.page
 
     @property
     def revision(self) -> int:

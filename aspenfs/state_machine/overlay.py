@@ -7,13 +7,15 @@ All methods run in one thread. Another thread may change the base, which must sh
 called for it.
 """
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
+from typing import cast
 
 from sortedcontainers import SortedList
 
-from aspenfs.state_machine.state import Effect, State
+from aspenfs.state_machine.state import Effect, Listable, State, first_keys
 from aspenfs.state_machine.types import Record
 
 _ENTRY_BYTES = 200  # the approximate overhead of the objects around a key and a value
@@ -53,7 +55,24 @@ class Overlay:
         """
         if not self._staged or not self._staged_keys(start, end, reverse, 1):
             return self._base.items(start, end, reverse=reverse)
-        return self._merged(start, end, reverse)
+        return self._merged(self._base.items, start, end, reverse)
+
+    def heads(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        """See `Listable`, which the base must be for this method and for `keys`."""
+        heads = cast(Listable, self._base).heads
+        if not self._staged or not self._staged_keys(start, end, reverse, 1):
+            return heads(start, end, reverse=reverse)
+        return self._merged(heads, start, end, reverse)
+
+    def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
+        own, end = first_keys(self._staged_keys(start, end, False, limit), end, limit)
+        found, stop = cast(Listable, self._base).keys(start, end, limit)
+        if own := own[: bisect_left(own, stop)]:
+            found = set(found)
+            for key in own:
+                if (staged := self._staged.get(key)) is not None:
+                    (found.discard if type(staged) is int else found.add)(key)
+        return found, stop
 
     def stage(self, index: int, effects: Sequence[Effect]) -> None:
         """Stages the effects of entry `index`, which must be greater than all earlier indices."""
@@ -120,11 +139,13 @@ class Overlay:
         keys = self._order.irange(start, end or None, (True, False), reverse=reverse)
         return list(islice(keys, limit))
 
-    def _merged(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
+    def _merged(
+        self, walk: Callable[..., Iterator[tuple[bytes, Record]]], start: bytes, end: bytes, reverse: bool
+    ) -> Iterator[tuple[bytes, Record]]:
         staged = self._staged
         while True:  # again after each eviction: the base iterator may not show what the base has since
             evictions = self._evictions
-            base = self._base.items(start, end, reverse=reverse)
+            base = walk(start, end, reverse=reverse)
             over = self._walk(start, end, reverse)
             there, mine = next(base, None), next(over, None)
             while evictions == self._evictions:

@@ -13,6 +13,7 @@ from struct import error as StructError
 import msgpack
 
 from aspenfs import errors
+from aspenfs.state_machine.state import Unloaded
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
 FORMAT = 1
@@ -62,6 +63,14 @@ def unpack(data: bytes | memoryview, start: int = 0, end: int | None = None) -> 
         value = bytes(data[start + _head : end])
         return _new(Record, (value, create, mod, version, 0, ordinal, NO_ATTRIBUTES))
     return _unpack_full(data[start:end], first, (create, mod, version), ordinal)
+
+
+def unpack_head(data: memoryview) -> Record:
+    """Decodes a record of at least 40 bytes, with an `Unloaded` value. Raises Corrupt."""
+    end = _head + (_LEASE.size if data[1] & _LEASED else 0)
+    if data[1] & _ATTRIBUTED:
+        end += _LENGTH.size + _LENGTH.unpack_from(data, end)[0]
+    return _new(Record, (Unloaded(len(data) - end), *unpack(data, 0, end)[1:]))
 
 
 def _unpack_full(data: bytes | memoryview, first: int, counts: tuple[int, int, int], ordinal: int) -> Record:

@@ -1,6 +1,7 @@
 """The input and output of command evaluation: the `State` port and `Outcome`."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from aspenfs.errors import AspenError
@@ -16,6 +17,17 @@ class Scannable(Protocol):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
 
 
+class Unloaded(bytes):
+    """Stands for a value of `size` bytes that `Listable.heads` has left in the database. It is empty."""
+
+    size: int
+
+    def __new__(cls, size: int) -> "Unloaded":
+        new = super().__new__(cls)
+        new.size = size
+        return new
+
+
 class State(Protocol):
     """An ordered map of keys to records, user keys and internal ones alike."""
 
@@ -27,6 +39,26 @@ class State(Protocol):
 
         The iterator need not reflect changes made after it was created.
         """
+
+
+class Listable(State, Protocol):
+    """A state that can be listed without its values. Evaluation must not do that: nodes may differ in which
+    values they leave out, and the checksum of such a row is not verified.
+    """
+
+    def heads(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        """Iterates like `items`, but large values may be `Unloaded`. The state must not change meanwhile."""
+
+    def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
+        """Returns all keys of [start, stop), in any order, and `stop`. That is `end`, which must not be empty,
+        unless the range has about `limit` keys or more.
+        """
+
+
+def first_keys(keys: Iterable[bytes], end: bytes, limit: int) -> tuple[list[bytes], bytes]:
+    """Returns the result of `Listable.keys` for the ascending `keys` of a range."""
+    found = list(islice(keys, limit))
+    return found, found[-1] + b"\0" if len(found) == limit else end
 
 
 class Outcome(NamedTuple):

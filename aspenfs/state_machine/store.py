@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
+from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Watcher
@@ -100,7 +101,14 @@ class Store(Protocol):
         """Returns the keys in [start, end) with their records, in byte order.
 
         An empty `end` means no end, and `limit` 0 no limit. `reverse` starts at the greatest key. With
-        `keys_only` the records have empty values.
+        `keys_only` the records have empty values, and large ones are not loaded.
+        """
+
+    def page(
+        self, start: bytes, end: bytes, limit: int, *, revision: int | None = None, keys_only: bool = False
+    ) -> RangePage:
+        """Returns the first rows of a range like `range`, as one step of a listing: at most `limit`, and fewer
+        if their values are large. They fit a frame of the control socket.
         """
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:

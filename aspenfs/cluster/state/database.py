@@ -16,16 +16,18 @@ transaction to its thread), and a read view to its caller's thread. A process op
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import islice
-from typing import NamedTuple, Self
+from functools import partial
+from itertools import islice, takewhile
+from operator import gt
+from typing import Any, NamedTuple, Self
 
 import lmdb
 from crc32c import crc32c
 
 from aspenfs.cluster.state import format as stateformat
-from aspenfs.cluster.state import free_pages, longkeys
+from aspenfs.cluster.state import free_pages, heads, longkeys
 from aspenfs.cluster.state.check import APPLIED_KEY, StateCheckSummary, decodes, verify_file
 from aspenfs.cluster.state.checksums import HEAD, RESIDUE, TAIL, Checksums, is_sealed, sealed
 from aspenfs.cluster.state.format import StateFormat
@@ -37,6 +39,7 @@ from aspenfs.host.disk import sync_directory
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS, MIB, STORE_KEY_BYTES_MAX
 from aspenfs.state_machine import keys, records
 from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.state import first_keys
 from aspenfs.state_machine.types import Record
 
 logger = logging.getLogger(__name__)
@@ -44,6 +47,7 @@ logger = logging.getLogger(__name__)
 MAP_BYTES = 1 << 40  # address space, not disk: the file is as large as what is in it
 _unpack = records.unpack
 _SLICE_KEYS = 256  # read at a time while adding checksums
+_LONG_KEYS_MAX = 32  # in one result of `keys`, since their values are read
 _RELEASE_SHARE = 8  # free pages go back to the disk when they are more than an eighth of what it has free
 _RELEASE_PAUSE = 10  # the pause between two releases, as a multiple of the last one's duration
 
@@ -64,6 +68,7 @@ class StateDb:
 
     __slots__ = (
         "_all_sealed",
+        "_buffers",
         "_databases",
         "_env",
         "_environment",
@@ -161,11 +166,17 @@ class StateDb:
             self._environment.databases = self._databases
         self._txn = self._env.begin(db=self._root)
         self._get = self._txn.get
+        self._buffers: Any = None  # the transaction of `heads`, once that has been called
         self.applied_index = int.from_bytes(self.meta(APPLIED_KEY.decode()) or b"", "big")
+
+    def _end_reads(self) -> None:
+        self._txn.abort()
+        if self._buffers is not None:
+            self._buffers.abort()
 
     def refresh(self) -> None:
         """Makes reads see the newest applied batch. Running iterations continue after their last key."""
-        self._txn.abort()
+        self._end_reads()
         self._generation += 1
         self._begin()
 
@@ -215,6 +226,29 @@ class StateDb:
                     return
             except lmdb.Error as error:
                 raise self._unsound(error) from error
+
+    def heads(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        """See `Listable`. It may show batches since the last `refresh`, which an overlay still covers."""
+        try:
+            if self._buffers is None:
+                self._txn.id()  # raises if the state is closed
+                self._buffers = self._env.begin(db=self._root, buffers=True)
+            with self._buffers.cursor() as cursor:
+                yield from heads.walk(cursor, self.items, start, end, reverse=reverse)
+        except lmdb.Error as error:
+            raise self._unsound(error) from error
+
+    def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
+        """See `Listable`. Unless there are long keys, it touches no value and runs no Python for a key."""
+        try:
+            with self._txn.cursor() as cursor:
+                walk: Any = cursor.iternext(values=False) if cursor.set_range(start[:KEY_PART_BYTES]) else ()
+                found, stop = first_keys(takewhile(partial(gt, end), walk), end, limit)
+        except lmdb.Error as error:
+            raise self._unsound(error) from error
+        if KEY_PART_BYTES in map(len, found):
+            return first_keys((key for key, _ in self.heads(start, end)), end, min(limit, _LONG_KEYS_MAX))
+        return found, stop
 
     def meta(self, name: str) -> bytes | None:
         """Returns the meta value that `apply` stored under `name`, or None."""
@@ -537,7 +571,7 @@ class StateDb:
         Call it in the loop's thread, while nothing is being applied. Running iterations continue in the new
         state. The old files are closed when their last read view is.
         """
-        self._txn.abort()
+        self._end_reads()
         former = self._environment
         newer._databases.seals.found = self._databases.seals.found
         self._env, self._databases, self._root = newer._env, newer._databases, newer._root
@@ -546,7 +580,7 @@ class StateDb:
         former.retire()  # only now, or a read view opened by another thread would find the state closed
         self._written_index, self._in_doubt = newer._written_index, newer._in_doubt
         self.durable_index, self._released = newer.durable_index, 0
-        newer._txn.abort()
+        newer._end_reads()
         self._generation += 1
         self._begin()
 
@@ -555,7 +589,7 @@ class StateDb:
 
         The files are closed when the last read view is.
         """
-        self._txn.abort()
+        self._end_reads()
         self._generation += 1
         self._environment.retire()
 

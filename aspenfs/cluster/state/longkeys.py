@@ -154,7 +154,7 @@ def backward(txn: Transaction, databases: Databases, start: bytes, end: bytes | 
     """
     opened = databases.seals.opened
     with txn.cursor(databases.root) as cursor:
-        if not _seek_before(cursor, b"", end):
+        if not seek_before(cursor, b"", end):
             return
         for key, value in cursor.iterprev():
             if len(key) < KEY_PART_BYTES:
@@ -174,7 +174,7 @@ def _node_backward(
 ) -> Iterator[Item]:
     opened = databases.seals.opened
     with txn.cursor(databases.nodes) as cursor:
-        if not _seek_before(cursor, node, end):
+        if not seek_before(cursor, node, end):
             return
         for key, value in cursor.iterprev():
             local = key[NODE_ID_BYTES:]
@@ -199,7 +199,7 @@ def _end_below(chunk: bytes, end: bytes | None) -> bytes | None:
     return end[KEY_PART_BYTES:] if end is not None and end.startswith(chunk) else None
 
 
-def _seek_before(cursor: "lmdb.Cursor[bytes]", node: bytes, end: bytes | None) -> bool:
+def seek_before(cursor: "lmdb.Cursor[bytes]", node: bytes, end: bytes | None) -> bool:
     """Moves the cursor to the last entry of `node` with keys below `end`. Returns False if there is
     no entry.
     """

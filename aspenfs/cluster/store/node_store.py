@@ -40,6 +40,7 @@ from aspenfs.seams import Clock, Disk, Entropy
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.keys import USER_START
+from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.store import REVISION, Observer
@@ -325,6 +326,12 @@ class NodeStore:
         return self.engine.range(
             start, end, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse
         )
+
+    def page(
+        self, start: bytes, end: bytes, limit: int, *, revision: int | None = None, keys_only: bool = False
+    ) -> RangePage:
+        self.health.check_sound(start)
+        return self.engine.page(start, end, limit, revision=revision, keys_only=keys_only)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         self.health.check_sound(start)

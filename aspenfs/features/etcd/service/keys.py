@@ -18,6 +18,7 @@ from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.limits import MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX
 
 RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
+_CHOSEN_KEYS_MAX: Final = 512  # each takes a request to the daemon
 _ROW_BYTES: Final = 300  # of memory for a row, beside its key and value
 
 
@@ -85,15 +86,24 @@ class KeyService:
         return await self._range(request, max(request.revision, 0))
 
     async def _range(self, request: Any, revision: int) -> Any:
-        keys_only = request.count_only or (request.keys_only and request.sort_target != pb.SortTarget.VALUE)
+        needed, is_by_value = requests.rows_needed(request), request.sort_target == pb.SortTarget.VALUE
+        # A short page of a sorted or filtered range is chosen first, and then its values are read.
+        is_chosen = needed is None and 0 < request.limit <= _CHOSEN_KEYS_MAX and not is_by_value
+        keys_only = is_chosen or (request.keys_only and not is_by_value)
         rows, result = await self._read(
             span(request.key, request.range_end),
             revision,
-            rows=requests.rows_needed(request),
+            rows=needed,
             keys_only=keys_only,
             serializable=request.serializable,
         )
         response = requests.range_response(request, rows, result["count"])
+        if is_chosen and not request.keys_only:
+            values, at = _Rows(), revision or result["revision"]
+            for one in response.kvs:
+                rows, _ = await self._read(span(one.key, b""), at, serializable=True)
+                values.add(rows)  # for its bound
+                one.value = rows[0][VALUE]
         response.header.CopyFrom(self._link.header(result["revision"]))
         return response
 

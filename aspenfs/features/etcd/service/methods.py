@@ -15,7 +15,7 @@ from aspenfs.control.command import Call, Command, ItemSubscription
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
-from aspenfs.state_machine import history, leases
+from aspenfs.state_machine import history, leases, ranges
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Event, Record
@@ -86,19 +86,26 @@ class _Methods:
         revision, wanted, count = params["revision"] or newest, params["rows"], 0
         if end == start + b"\0":
             return _one_key(start, store.get(start, revision=revision), newest)
-        while True:
-            await call.wait_room()
-            found = store.range(
-                start, end, limit=_STEP_KEYS, revision=revision, keys_only=params["keys_only"]
-            )
-            sent = found if wanted is None else found[: max(0, wanted - count)]
-            for page in _pages(_row(*one) for one in sent):
-                await call.item(page)
-            count += len(found)
-            if len(found) < _STEP_KEYS:
-                return {"revision": newest, "count": count, "records": []}
-            start = found[-1][0] + b"\0"
+
+        async def pause() -> int:
             await trio.lowlevel.checkpoint()
+            store.health.check_sound()
+            return store.revision
+
+        history.check_readable(store.engine.overlay, revision, newest)
+        rest: bytes | None = start
+        while rest is not None and count != wanted:
+            await call.wait_room()
+            limit = _STEP_KEYS if wanted is None else min(_STEP_KEYS, wanted - count)
+            rows, rest = store.page(rest, end, limit, revision=revision, keys_only=params["keys_only"])
+            count += len(rows)
+            if rows:
+                await call.item([_row(key, record) for key, record, _ in rows])
+            if rest is not None:
+                await pause()
+        if rest is not None:
+            count += await ranges.count(store.engine.overlay, rest, end, revision, pause)
+        return {"revision": newest, "count": count, "records": []}
 
     def get_at_once(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
         """Answers `range` without a task, if it is for one small key and need not wait."""

@@ -230,6 +230,7 @@ class KeyMethods:
         limit, asked = int_param(params, "limit", 0), int_param(params, "revision", 0)
         keys_only = param(params, "keys_only", bool, False)
         sizes_only = param(params, "sizes_only", bool, False)
+        is_bare = keys_only or sizes_only
         revision = await self._store.barrier(REVISION)
         if asked > revision:
             raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
@@ -242,38 +243,24 @@ class KeyMethods:
             await call.wait_room()
             try:
                 at = revision if is_one_revision else None
-                page = next(pages(self._first(start, end, room, at, keys_only), keys_only=keys_only), None)
+                rows = self._store.page(start, end, room, revision=at, keys_only=is_bare).rows
             except errors.Compacted:
                 if asked or not count:
                     raise
                 is_one_revision = False
                 continue
-            if page is None:
+            if not rows:
                 more = False
                 break
-            count += len(page)
-            start = KEYS + page[-1][0] + b"\0"
-            if sizes_only:
-                for record in page:
-                    record[1] = None
+            count += len(rows)
+            start = rows[-1][0] + b"\0"
+            page = [_wire(key, record, keys_only=is_bare) for key, record, _ in rows]
+            if sizes_only and not keys_only:
+                for wire, row in zip(page, rows, strict=True):
+                    wire[2] = row[2]
             await call.item({"revision": revision, "records": page})
-            del page  # the wait for the next one may be long
+            del rows, page  # the wait for the next one may be long
         return {"revision": revision, "count": count, "more": more, "snapshot": is_one_revision}
-
-    def _first(
-        self, start: bytes, end: bytes, room: int, revision: int | None, keys_only: bool
-    ) -> Iterable[KeyRecord]:
-        """Returns the first `room` records of a range. Their values are read lazily, only as far as a page
-        has room for them.
-        """
-        store = self._store
-        if keys_only:
-            at = None if revision == store.revision else revision
-            return store.range(start, end, limit=room, revision=at, keys_only=True)
-        if revision is None or revision == store.revision:
-            return _take(store.scan(start, end), room)
-        keys = store.range(start, end, limit=room, revision=revision, keys_only=True)
-        return ((key, store.get(key, revision=revision)) for key, _ in keys)
 
     async def txn(self, call: Call) -> Any:
         """Serves `kv.txn`. Sends the records that reads found as items {response, records}, and returns
@@ -464,14 +451,6 @@ class KeyChanges:
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
         return pages((event.key, event.record) for event in events)
-
-
-def _take(found: Iterator[KeyRecord], count: int) -> Iterator[KeyRecord]:
-    for item in found:
-        yield item
-        count -= 1
-        if not count:
-            return
 
 
 def _found(operation: Operation, response: Any) -> list[KeyRecord]:

@@ -1,0 +1,92 @@
+"""Reads and counts long ranges in steps that are bounded by rows and by bytes, so that other tasks can run
+between them. Only the values that the caller asks for are loaded.
+"""
+
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from aspenfs.limits import CONTROL_PAGE_BYTES, MIB
+from aspenfs.state_machine import history, keys
+from aspenfs.state_machine.state import Listable, Unloaded
+from aspenfs.state_machine.types import Record
+
+_PASSED_BYTES_MAX: Final = 16 * MIB  # of the values that a page leaves out: py-lmdb touches their pages
+_COUNTED_KEYS_MAX: Final = 4_096  # in one step: about a millisecond
+_CHANGES_MAX: Final = 512  # that one step reads from the history
+
+Items = Iterator[tuple[bytes, Record]]
+
+
+class RangePage(NamedTuple):
+    """The first rows of a range, each with the size of its value. `rest` is the start of the next page, which
+    may be empty, or None if the range has ended.
+    """
+
+    rows: list[tuple[bytes, Record, int]]
+    rest: bytes | None
+
+
+class _Heads:
+    """Shows the heads of a state as a `State`, for the readers of the history."""
+
+    def __init__(self, state: Listable) -> None:
+        self.items = state.heads
+
+    def get(self, key: bytes) -> Record | None:
+        return next(self.items(key, key + b"\0"), (key, None))[1]
+
+
+def items_at(
+    state: Listable, start: bytes, end: bytes, revision: int, *, keys_only: bool, reverse: bool
+) -> Items:
+    """Iterates like `history.items_at`, without loading the versions that it skips."""
+    for key, record in history.items_at(_Heads(state), start, end, revision, reverse=reverse):
+        is_wanted = not keys_only and type(record.value) is Unloaded
+        yield key, (is_wanted and history.get_at(state, key, revision)) or record
+
+
+def page(items: Iterable[tuple[bytes, Record]], limit: int, *, keys_only: bool) -> RangePage:
+    """Takes one page from `items`. See `Store.page`."""
+    rows, kept, passed = [], 0, 0
+    for key, record in items:
+        value = record.value
+        size = value.size if type(value) is Unloaded else len(value)
+        rows.append((key, Record(b"", *record[1:]) if keys_only else record, size))
+        kept += len(key) if keys_only else len(key) + size
+        passed += size
+        if len(rows) == limit or kept >= CONTROL_PAGE_BYTES or passed >= _PASSED_BYTES_MAX:
+            return RangePage(rows, key + b"\0")
+    return RangePage(rows, None)
+
+
+async def count(
+    state: Listable, start: bytes, end: bytes, revision: int, pause: Callable[[], Awaitable[int]]
+) -> int:
+    """Returns how many keys a range in a keyspace with history had at `revision`. Raises Compacted or
+    FutureRevision. `pause` is awaited before each step, and returns the state's revision.
+
+    It counts the present keys, which needs none of their records, and then undoes the creations and deletions
+    that each step has seen.
+    """
+    total, position = 0, start
+    stops, seen = list[bytes](), list[int]()  # where each step has ended, and at which revision it ran
+    while position < end:
+        seen.append(await pause())
+        history.check_readable(state, revision, seen[-1])
+        found, position = state.keys(position, end, _COUNTED_KEYS_MAX)
+        total += len(found)
+        stops.append(position)
+    position, last = keys.changed_key(revision + 1), keys.changed_key(max(seen, default=0) + 1)
+    while position < last:
+        history.check_readable(state, revision, await pause())
+        rows, position, read = state.items(position, last), last, 0
+        for row_key, row in rows:
+            for key, replaced, is_deleted in history.changes(row):
+                read += 1
+                if start <= key < end and row.mod_revision <= seen[bisect_right(stops, key)]:
+                    total += is_deleted - (not replaced)
+            if read >= _CHANGES_MAX:
+                position = row_key + b"\0"
+                break
+    return total
