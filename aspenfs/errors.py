@@ -216,6 +216,7 @@ class FutureRevision(StoreError):
 
 class TxnTooLarge(StoreError):
     errno = _errno.E2BIG
+    level = 0  # a feature level that would raise the limit
 
 
 class Overloaded(StoreError):

@@ -15,7 +15,7 @@ from aspenfs.features.kv import api as kv
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.memory_store import MemoryStore
-from aspenfs.state_machine.state import State
+from aspenfs.state_machine.state import Listable
 from aspenfs.stored.reader import BackupState, Entry
 
 _READERS: Final = {reader.name: reader for reader in (files.READER, forge.READER, kv.READER)}
@@ -25,7 +25,7 @@ PREFIXES: Final = {name: reader.prefixes for name, reader in _READERS.items()}
 class _StateStore(MemoryStore):
     """A Store whose reads go to a given state."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: Listable) -> None:
         super().__init__(SystemClock(), SystemEntropy(), trio.Event)
         self.engine = Engine(state, SystemClock(), SystemEntropy(), trio.Event)
         self.get, self.range, self.page = self.engine.get, self.engine.range, self.engine.page
@@ -34,7 +34,7 @@ class _StateStore(MemoryStore):
 class BackupEntries:
     """The entries of a state. What has no time of its own gets `time_ns`."""
 
-    def __init__(self, state: State, time_ns: int) -> None:
+    def __init__(self, state: Listable, time_ns: int) -> None:
         store = _StateStore(state)
         chunks = RefcountedChunks(store, cast(LocalChunks, None))
         self._state = BackupState(store, chunks, SystemClock(), time_ns)

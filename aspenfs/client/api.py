@@ -108,6 +108,7 @@ class Client:
 
     def delete_prefix(self, prefix: Data) -> int:
         """Deletes the keys that begin with `prefix`, in several steps, and returns their number.
+        `Op.delete_prefix` deletes up to 100,000 in one revision.
 
         Raises InvalidArgument for an empty prefix, which would be every key.
         """

@@ -27,7 +27,10 @@ def prefix_range(prefix: Data) -> dict[str, bytes]:
 
 
 class If:
-    """Builds the compares of a transaction. An absent key has 0 for each number, and no value."""
+    """Builds the compares of a transaction. An absent key has 0 for each number, and no value.
+
+    With `prefix`, a compare must hold for each key that begins with `key`, or for an absent key if none does.
+    """
 
     @staticmethod
     def exists(key: Data) -> Compare:
@@ -42,24 +45,25 @@ class If:
         return Compare({"target": "empty", **prefix_range(prefix)})
 
     @staticmethod
-    def value(key: Data, operator: Operator, value: Data) -> Compare:
-        return _compare("value", key, operator, to_bytes(value))
+    def value(key: Data, operator: Operator, value: Data, *, prefix: bool = False) -> Compare:
+        return _compare("value", key, operator, to_bytes(value), prefix)
 
     @staticmethod
-    def mod_revision(key: Data, operator: Operator, revision: int) -> Compare:
-        return _compare("mod", key, operator, revision)
+    def mod_revision(key: Data, operator: Operator, revision: int, *, prefix: bool = False) -> Compare:
+        return _compare("mod", key, operator, revision, prefix)
 
     @staticmethod
-    def create_revision(key: Data, operator: Operator, revision: int) -> Compare:
-        return _compare("create", key, operator, revision)
+    def create_revision(key: Data, operator: Operator, revision: int, *, prefix: bool = False) -> Compare:
+        return _compare("create", key, operator, revision, prefix)
 
     @staticmethod
-    def version(key: Data, operator: Operator, version: int) -> Compare:
-        return _compare("version", key, operator, version)
+    def version(key: Data, operator: Operator, version: int, *, prefix: bool = False) -> Compare:
+        return _compare("version", key, operator, version, prefix)
 
 
-def _compare(target: str, key: Data, operator: Operator, operand: bytes | int) -> Compare:
-    return Compare({"target": target, "key": to_bytes(key), "operator": operator, "operand": operand})
+def _compare(target: str, key: Data, operator: Operator, operand: bytes | int, prefix: bool) -> Compare:
+    keys = prefix_range(key) if prefix else {"key": to_bytes(key)}
+    return Compare({"target": target, **keys, "operator": operator, "operand": operand})
 
 
 class Op:

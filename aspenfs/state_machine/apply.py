@@ -71,7 +71,8 @@ def _run_once(state: State, index: int, command: Command, client: bytes, sequenc
         return nothing_changed(earlier)
     outcome = txn.run(state, index, *command.body)
     assert isinstance(outcome.result, TxnResult)
-    remembered = dedup.remembered(state, index, client, sequence, outcome.result, command.time_ns)
+    ran = command.body[1 if outcome.result.succeeded else 2]
+    remembered = dedup.remembered(state, index, client, sequence, outcome.result, command.time_ns, ran)
     return Outcome(outcome.result, [*outcome.effects, *remembered], outcome.events)
 
 

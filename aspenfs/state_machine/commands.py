@@ -286,7 +286,13 @@ def _check_compare(target: int, operator: int, key: bytes, operand: Any) -> None
         if operator != types.EQUAL:
             raise errors.InvalidArgument("a range is compared with EQUAL only")
         return
-    _check_key(key)
+    if target == types.EACH:
+        end, target, operand = operand
+        _check_bounds(key, end)
+        if type(target) is not int or not types.CREATE_REVISION <= target <= types.VALUE:
+            raise errors.InvalidArgument(f"target {target!r} of a range")
+    else:
+        _check_key(key)
     if target in (types.CREATE_REVISION, types.MOD_REVISION, types.VERSION):
         _int64(operand)
     elif target == types.VALUE:
@@ -295,7 +301,7 @@ def _check_compare(target: int, operator: int, key: bytes, operand: Any) -> None
         offset, value = operand
         _check_offset(offset, 8)
         _int64(value)
-    elif target > types.FIELD:
+    elif target > types.EACH:
         raise _Newer(f"compare target {target}")
     else:
         raise errors.InvalidArgument(f"compare target {target!r}")

@@ -8,19 +8,24 @@ drop them at the same entry; a second row, ordered by index, finds the expired o
 A busy cluster passes that many entries within a client's timeout. So from level 5 on a row also stays for
 `DEDUP_S`, by the clocks of the proposers. A wrong clock can take only this addition away.
 
-Rows: client -> msgpack (sequence, revision, succeeded, responses); (index, client) -> time in ns, or nothing.
+From level 5 on, a large result is not copied. The row has the operations up to the last read instead, and a
+retry evaluates them again on the history, without their effects.
+
+    client             msgpack (sequence, revision, succeeded, responses[, the operations before those])
+    (index, client)    time in ns, or nothing
 """
 
-from itertools import islice
+from collections.abc import Iterator, Sequence
+from itertools import compress, islice
 from typing import Any
 
 import msgpack
 
 from aspenfs import errors
 from aspenfs.limits import DEDUP_RESULT_BYTES_MAX, DEDUP_REVISIONS, DEDUP_S
-from aspenfs.state_machine import keys, levels
+from aspenfs.state_machine import history, keys, leases, levels, txn
 from aspenfs.state_machine.state import Effect, State, internal
-from aspenfs.state_machine.types import Record, TxnResult
+from aspenfs.state_machine.types import DELETE_RANGE, GET, RANGE, Operation, Record, TxnResult
 
 _GET, _RANGE = 1, 2
 _EXPIRED_AT_ONCE = 4  # rows dropped by each entry that adds one, so the table shrinks back
@@ -35,24 +40,67 @@ def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnR
         row.mod_revision + DEDUP_REVISIONS <= index and levels.in_force(state) < levels.TIMED_DEDUP
     ):
         return None
-    last, revision, succeeded, responses = msgpack.unpackb(row.value)
+    last, revision, succeeded, responses, *operations = msgpack.unpackb(row.value)
     if sequence > last:
         return None
     if sequence < last:
         raise errors.Stale(f"transaction {sequence} of this client is older than its last, {last}")
-    return TxnResult(revision, succeeded, [_loaded(response) for response in responses])
+    read: Sequence[Any] = ()
+    if operations:
+        if revision < history.compacted(state):
+            raise errors.Stale(f"the transaction ran at revision {revision}, but what it read is compacted")
+        result = txn.run(_Before(state, revision), revision, (), operations[0], ()).result
+        assert isinstance(result, TxnResult)
+        read = result.responses
+    return TxnResult(revision, succeeded, [*read, *map(_loaded, responses)])
+
+
+class _Before:
+    """The keys with history as entry `index` has found them. Other keys are absent, and each lease exists."""
+
+    def __init__(self, state: State, index: int) -> None:
+        self._state, self._revision = state, index - 1
+
+    def get(self, key: bytes) -> Record | None:
+        if key[:2] in keys.HISTORY_KEYSPACES:
+            return history.get_at(self._state, key, self._revision)
+        if key[:2] == keys.LEASE:
+            return leases.written(0, leases.Lease(0, 0, 0))[1]
+        return self._state.get(key) if key == keys.LEVEL else None
+
+    def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        if not keys.keyspace_with_history(start, end):
+            return iter(())
+        return history.items_at(self._state, start, end, self._revision, reverse=reverse)
+
+
+def _has_history(operation: Operation) -> bool:
+    if operation[0] in (RANGE, DELETE_RANGE):
+        return keys.keyspace_with_history(*operation[1:3])
+    return operation[1][:2] in keys.HISTORY_KEYSPACES
 
 
 def remembered(
-    state: State, index: int, client: bytes, sequence: int, result: TxnResult, time_ns: int = 0
+    state: State,
+    index: int,
+    client: bytes,
+    sequence: int,
+    result: TxnResult,
+    time_ns: int = 0,
+    ran: Sequence[Operation] = (),
 ) -> list[Effect]:
-    """Returns the effects that record `result` and delete expired rows. Raises TxnTooLarge for a
-    huge result.
+    """Returns the effects that record the `result` of the operations `ran`, and delete expired rows. Raises
+    TxnTooLarge for a large result that the history does not have.
     """
     responses = [_stored(response) for response in result.responses]
     value = msgpack.packb((sequence, result.revision, result.succeeded, responses))
     if len(value) > DEDUP_RESULT_BYTES_MAX:
-        raise errors.TxnTooLarge(f"a result of {len(value)} bytes cannot be kept for a retry")
+        cause = f"a result of {len(value)} bytes cannot be kept for a retry"
+        if not ran or not all(map(_has_history, compress(ran, result.responses))):
+            raise errors.TxnTooLarge(cause)
+        txn.require_large(state, cause)
+        count = max(number for number, one in enumerate(ran, 1) if one[0] in (GET, RANGE))
+        value = msgpack.packb((sequence, result.revision, result.succeeded, responses[count:], ran[:count]))
     effects: list[Effect] = []
     row = state.get(keys.CLIENT + client)
     if row is not None:

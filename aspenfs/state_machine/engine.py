@@ -72,7 +72,7 @@ class Engine:
         self._concerned: dict[frozenset[bytes], list[Observer]] = {}  # a cache, by an entry's keyspaces
         self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
         self._waited = 0
-        self._compacted_at = _NEVER  # index of a compaction not yet reported to watchers
+        self._compacted_at = _NEVER  # index at which `horizon` has moved, until watchers are told
         self._closed: errors.AspenError | None = None
         self.level = levels.FIRST  # in force, as local reads see it
         self.level_changed: list[Callable[[], object]] = []
@@ -169,6 +169,13 @@ class Engine:
     def compaction_due(self, bytes_max: int = HISTORY_BYTES_MAX, *, is_strict: bool = False) -> int | None:
         """Returns the revision at which to compact the history now, or None. See `HistorySize.due`."""
         return self._history.due(bytes_max, is_strict=is_strict)
+
+    @property
+    def horizon(self) -> int:
+        """The revision below which the history is compacted, or will be soon. A client that would resume its
+        watch below it needs a report of progress.
+        """
+        return max(history.compacted(self.overlay), self._history.middle())
 
     def _command(self, kind: int, *body: int) -> Command:
         return Command(kind, self.log_clock.now_ns(), None, body)
@@ -316,9 +323,12 @@ class Engine:
         """Updates the caches from effects on internal keys, which follow the effects that have events."""
         for key, record in effects:
             kind = key[:2]
-            if kind == keys.CHANGED_AT:
+            if kind == keys.CHANGED_AT and not history.is_part(key):
+                fill = self._history.fill
                 self._history.note_revision(record)
-            elif kind == keys.VERSION_OF:
+                if self._history.fill > fill and self._history.middle():
+                    self._compacted_at = self._last
+            elif kind in (keys.VERSION_OF, keys.CHANGED_AT):
                 if record is not None:
                     self._history.note_version(key, record)
             elif kind == keys.LEASE:  # a renewal must not cost a walk through all leases

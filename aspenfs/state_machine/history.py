@@ -3,7 +3,8 @@
 When a key in a keyspace with history changes, its previous record is stored under (key, mod revision); the
 current record is only under the key itself. A deletion also stores a tombstone (a record of version 0) under
 (key, revision of the deletion). One row per revision lists the changed keys, each with the mod revision that
-it replaced. Watches replay these rows, and compaction walks them.
+it replaced. Watches replay these rows, and compaction walks them. From feature level 5 on, a long list
+continues in numbered *parts*, so that each row fits a frame of a backup or a state transfer.
 
 A version whose successor has the same value, as after chmod(2), is stored without it and marked `_SHARED`.
 Readers take the value from the next version that has one, which compaction never drops first.
@@ -14,7 +15,7 @@ including the previous values of the events at C and its deletions.
 
 import struct
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 import msgpack
@@ -29,6 +30,7 @@ CHANGED_END = prefix_end(keys.CHANGED_AT)
 _packer = msgpack.Packer()  # shared: creating a packer costs three times as much as packing
 _LEAP = struct.Struct(">QQ")  # the first revision that was left out, and the one at which history goes on
 _MANY = 100  # from so many changes on, a fresh packer is used: `_packer` would keep the memory
+_PART_CHANGES = 1_000  # in one row: about 1 MiB with the longest keys
 _SHARED = ""  # the attribute that marks a version without its value; no other has an empty name
 _SHARE_BYTES = 1024  # a value of n times this size is still stored after n versions, which bounds the search
 
@@ -59,10 +61,20 @@ def recorded(index: int, events: Sequence[Event], state: State | None = None) ->
         if record is None:
             effects.append((keys.version_key(key, index), Record(b"", 0, index, 0, 0, 0, NO_ATTRIBUTES)))
         changes.append((key, replaced, record is None))
+    if len(changes) > _PART_CHANGES and state is not None and levels.in_force(state) >= levels.LARGE_TXNS:
+        for first_change in range(_PART_CHANGES, len(changes), _PART_CHANGES):
+            part = msgpack.packb(changes[first_change : first_change + _PART_CHANGES])
+            effects.append((keys.changed_key(index) + keys.pack_u64(first_change), internal(index, part)))
+        del changes[_PART_CHANGES:]
     if changes:
         pack = _packer.pack if len(changes) < _MANY else msgpack.packb
         effects.append((keys.changed_key(index), internal(index, pack(changes))))
     return effects
+
+
+def is_part(row_key: bytes) -> bool:
+    """Whether a row continues the list of a revision. Among effects, parts precede the revision's own row."""
+    return len(row_key) > len(keys.CHANGED_AT) + 8
 
 
 def _can_share(state: State, previous: Record, record: Record) -> bool:
@@ -213,13 +225,14 @@ def next_batch(
     Returns the revision at which to continue, and the batch or None. One call reads a bounded number of rows.
     """
     rows = state.items(keys.changed_key(from_revision), keys.changed_key(upto + 1))
-    for _, row in islice(rows, COMPACT_REVISIONS_MAX):
-        at = row.mod_revision
-        events = [_event(state, change, at) for change in changes(row) if start <= change.key < end]
+    revisions = groupby(rows, lambda item: item[1].mod_revision)
+    for at, parts in islice(revisions, COMPACT_REVISIONS_MAX):
+        changed = (change for _, row in parts for change in changes(row))
+        events = [_event(state, change, at) for change in changed if start <= change.key < end]
         if events:
             return at + 1, Batch(at, events)
         from_revision = at + 1
-    return (upto + 1 if next(rows, None) is None else from_revision), None
+    return (upto + 1 if next(revisions, None) is None else from_revision), None
 
 
 def _event(state: State, change: ChangedKey, at: int) -> Event:

@@ -31,19 +31,20 @@ class HistorySize:
         # Each revision with history, and the bytes counted before it.
         self._revisions: deque[tuple[int, int]] = deque()
         self._counted = self._completed = 0  # bytes: of all rows noted; of all revisions noted
-        rows: list[Record] = []
+        rows: list[tuple[bytes, Record]] = []
         with suppress(errors.Corrupt):  # a damaged row: compaction comes no further than that either
-            for _, row in state.items(keys.CHANGED_AT, history.CHANGED_END):
-                rows.append(row)
+            for key, row in state.items(keys.CHANGED_AT, history.CHANGED_END):
+                rows.append((key, row))
         before = 0
-        for row in reversed(rows):
+        for key, row in reversed(rows):
             if -before < 2 * HISTORY_BYTES_MAX:
                 before -= _versions_bytes(state, row)
             before -= _row_bytes(keys.CHANGED_AT, row)
-            self._revisions.appendleft((row.mod_revision, before))
+            if not history.is_part(key):
+                self._revisions.appendleft((row.mod_revision, before))
 
     def note_version(self, key: bytes, record: Record) -> None:
-        """Counts an old version that was just stored. `note_revision` is called for its revision next."""
+        """Counts an old version, or a part of a list. `note_revision` is called for its revision next."""
         self._counted += len(key) + len(record.value) + _ROW_OVERHEAD_BYTES
 
     def note_revision(self, row: Record | None) -> None:
@@ -57,6 +58,19 @@ class HistorySize:
     @property
     def total_bytes(self) -> int:
         return self._completed - self._revisions[0][1] if self._revisions else 0
+
+    @property
+    def fill(self) -> tuple[int, int]:
+        """The revisions and bytes of the history, in units of the excess that makes a compaction due."""
+        return len(
+            self._revisions
+        ) // _EXCESS_REVISIONS, self.total_bytes * _EXCESS_SHARE // HISTORY_BYTES_MAX
+
+    def middle(self) -> int:
+        """Returns the revision from which the history fills half of its limits, or 0 if it is smaller."""
+        by_bytes = bisect_left(self._revisions, self._completed - HISTORY_BYTES_MAX // 2, key=itemgetter(1))
+        count = max(by_bytes, len(self._revisions) - HISTORY_REVISIONS // 2)
+        return self._revisions[count - 1][0] if count else 0
 
     def due(self, bytes_max: int, *, is_strict: bool) -> int | None:
         """Returns the revision at which compaction leaves at most HISTORY_REVISIONS and `bytes_max`.

@@ -50,7 +50,7 @@ class Listable(State, Protocol):
         """Iterates like `items`, but large values may be `Unloaded`. The state must not change meanwhile."""
 
     def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
-        """Returns all keys of [start, stop), in any order, and `stop`. That is `end`, which must not be empty,
+        """Returns all keys of [start, stop), in any order, and `stop`. That is `end`, which is not empty,
         unless the range has about `limit` keys or more.
         """
 

@@ -107,7 +107,7 @@ class Store(Protocol):
     def page(
         self, start: bytes, end: bytes, limit: int, *, revision: int | None = None, keys_only: bool = False
     ) -> RangePage:
-        """Returns the first rows of a range like `range`, as one step of a listing: at most `limit`, and fewer
+        """Returns the first rows of a range like `range`, as a step of a listing: at most `limit`, and fewer
         if their values are large. They fit a frame of the control socket.
         """
 

@@ -10,12 +10,13 @@ from struct import Struct
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.limits import TXN_DELETED_KEYS_MAX
-from aspenfs.state_machine import history, leases, types
-from aspenfs.state_machine.keys import HISTORY_KEYSPACES, USER_START
+from aspenfs.limits import MIB, TXN_DELETED_KEYS_MAX, TXN_RANGE_BYTES_MAX, TXN_RANGE_KEYS_MAX
+from aspenfs.state_machine import history, leases, levels, types
+from aspenfs.state_machine.keys import HISTORY_KEYSPACES, USER_START, keyspace_with_history
 from aspenfs.state_machine.merge import apply_edits, changed_attributes
 from aspenfs.state_machine.state import Effect, Outcome, State
 from aspenfs.state_machine.types import (
+    EACH,
     EXISTS,
     MERGE,
     NO_ATTRIBUTES,
@@ -48,7 +49,7 @@ def run(
     """
     before: Known = {}  # records as the state has them
     get = state.get
-    succeeded = True
+    succeeded, has_ranges = True, False
     for compare in compares:
         target, _, key, operand = compare
         if target == EXISTS:
@@ -59,9 +60,13 @@ def run(
             if (record is None) is operand:
                 succeeded = False
                 break
+        elif target == EACH:
+            has_ranges = True
         elif not _holds(state, compare):
             succeeded = False
             break
+    if has_ranges and succeeded:
+        succeeded = _hold_for_each(state, compares)
     after: Known = {}  # records as the operations so far leave them, None = deleted
     responses: list[Any] = []
     created = 0
@@ -153,15 +158,56 @@ def _other(state: State, before: Known, after: Known, operation: Operation) -> A
             rows = _visible(state, after, start, end)
             return list(islice(rows, limit) if limit else rows)
         case (types.DELETE_RANGE, start, end):
-            to_delete = list(islice(_visible(state, after, start, end), TXN_DELETED_KEYS_MAX + 1))
+            rows = _visible(state, after, start, end)
+            to_delete = list(islice(rows, TXN_DELETED_KEYS_MAX + 1))
             if len(to_delete) > TXN_DELETED_KEYS_MAX:
-                raise errors.TxnTooLarge(f"more than {TXN_DELETED_KEYS_MAX} keys to delete")
+                cause = f"more than {TXN_DELETED_KEYS_MAX} keys to delete"
+                if not keyspace_with_history(start, end):
+                    raise errors.TxnTooLarge(cause)
+                require_large(state, cause)
+                size = sum(len(key) + len(record.value) for key, record in to_delete)
+                _check_range("delete", len(after) + len(to_delete), size)
+                for key, record in rows:
+                    to_delete.append((key, record))
+                    size += len(key) + len(record.value)
+                    _check_range("delete", len(after) + len(to_delete), size)
             for key, record in to_delete:
                 if key not in after:
                     before[key] = record
                 after[key] = None
             return len(to_delete)
     raise AssertionError(f"unchecked operation {operation!r}")
+
+
+def require_large(state: State, cause: str) -> None:
+    """Raises TxnTooLarge unless the feature level allows large transactions."""
+    if levels.in_force(state) < levels.LARGE_TXNS:
+        error = errors.TxnTooLarge(f"{cause}, until all members run a newer release than 0.3.0")
+        error.level = levels.LARGE_TXNS
+        raise error
+
+
+def _check_range(verb: str, count: int, size: int) -> None:
+    if count > TXN_RANGE_KEYS_MAX or size > TXN_RANGE_BYTES_MAX:
+        most = f"{TXN_RANGE_KEYS_MAX} keys with {TXN_RANGE_BYTES_MAX // MIB} MiB"
+        raise errors.TxnTooLarge(f"a transaction can {verb} at most {most}: split the range")
+
+
+def _hold_for_each(state: State, compares: Sequence[Compare]) -> bool:
+    """Evaluates the compares with the target EACH, which share one bound."""
+    count = size = 0
+    for kind, operator, start, operand in compares:
+        if kind == EACH:
+            end, target, operand = operand
+            single, record = (target, operator, start, operand), None
+            for key, record in _visible(state, {}, start, end):
+                count, size = count + 1, size + len(key) + len(record.value)
+                _check_range("compare", count, size)
+                if not holds_for(record, single):
+                    return False
+            if record is None and not holds_for(None, single):
+                return False
+    return True
 
 
 def _current(state: State, before: Known, after: Known, key: bytes) -> Record | None:
@@ -196,7 +242,7 @@ def _visible(state: State, after: Known, start: bytes, end: bytes) -> Iterator[t
 
 
 def _holds(state: State, compare: Compare) -> bool:
-    """Evaluates a compare with any target except EXISTS, which `run` handles inline."""
+    """Evaluates a compare with any target except EXISTS and EACH, which `run` handles."""
     target, _, key, operand = compare
     if target == types.RANGE_EMPTY:
         start = max(key, USER_START)

@@ -37,7 +37,7 @@ class RowReader(RowLookup, Protocol):
 
 
 # --- compares: (target, operator, key, operand) ---
-EXISTS, CREATE_REVISION, MOD_REVISION, VERSION, VALUE, RANGE_EMPTY, FIELD = range(1, 8)
+EXISTS, CREATE_REVISION, MOD_REVISION, VERSION, VALUE, RANGE_EMPTY, FIELD, EACH = range(1, 9)
 EQUAL, NOT_EQUAL, LESS, GREATER = range(1, 5)
 Compare = tuple[int, int, bytes, Any]
 
@@ -71,6 +71,13 @@ def compare_value(key: bytes, operator: int, value: bytes) -> Compare:
 def range_empty(start: bytes, end: bytes) -> Compare:
     """Returns a compare that holds if no key exists in [start, end)."""
     return (RANGE_EMPTY, EQUAL, start, end)
+
+
+def compare_each(start: bytes, end: bytes, target: int, operator: int, operand: bytes | int) -> Compare:
+    """Compares the value, a revision or the version of each key in [start, end), from feature level 5 on. As
+    in etcd, an empty range counts as one absent key.
+    """
+    return (EACH, operator, start, (end, target, operand))
 
 
 def compare_field(key: bytes, offset: int, operator: int, number: int) -> Compare:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Protocol
 
 from aspenfs import errors
-from aspenfs.limits import WATCH_BUFFER_BATCHES, WATCH_BUFFER_BYTES
+from aspenfs.limits import CONTROL_PAGE_KEYS, WATCH_BUFFER_BATCHES, WATCH_BUFFER_BYTES
 from aspenfs.state_machine import history, keys
 from aspenfs.state_machine.state import State
 from aspenfs.state_machine.types import Batch, Event, prefix_end
@@ -146,6 +146,8 @@ class WatchHub:
         self._ring_from = committed + 1  # the ring has every batch from here on
         self._readers: dict[_Cursor, None] = {}  # all, in the order of their coming
         self._idle = _IdleCursors()
+        # The last large batch from the history, by range and revision. A subscription reads it for each page.
+        self._replayed: dict[tuple[bytes, bytes, int], Batch] = {}
         self._closed: errors.AspenError | None = None
 
     def publish(self, committed: int, batches: Sequence[Batch]) -> None:
@@ -169,6 +171,7 @@ class WatchHub:
 
     def report_compaction(self) -> None:
         """Wakes the watchers that wait in `Watcher.next_or_compaction`."""
+        self._replayed.clear()
         for reader in self._readers:
             if reader.heeds_compaction:
                 reader.heeds_compaction = False
@@ -178,6 +181,7 @@ class WatchHub:
         """Skips to `committed` after the state was replaced. Live watchers that missed batches get Lagged."""
         leap = self.committed + 1
         self._ring.clear()
+        self._replayed.clear()
         self._ring_bytes, self._ring_from = 0, committed + 1
         self.committed = committed
         for reader in self._readers:
@@ -248,9 +252,14 @@ class WatchHub:
         # Nothing else runs between this check for compaction and the reads below.
         self._check_compacted(revision)
         reader.replaying = True
+        if batch := self._replayed.get((reader.start, reader.end, revision)):
+            reader.next_revision = revision + 1
+            return batch
         reader.next_revision, batch = history.next_batch(
             self._state, reader.start, reader.end, revision, self._ring_from - 1
         )
+        if batch is not None and len(batch.events) > CONTROL_PAGE_KEYS:
+            self._replayed = {(reader.start, reader.end, batch.revision): batch}
         return batch
 
     def leave(self, reader: _Cursor) -> None:
@@ -284,7 +293,7 @@ class Watcher(AsyncIterator[Batch]):
         return batch
 
     async def next_or_compaction(self) -> Batch | None:
-        """Waits for the next batch, or returns None when the history has been compacted.
+        """Waits for the next batch, or returns None when the history has been compacted or is about to be.
 
         A revision saved earlier may then be too old to resume from; replace it with `next_revision`.
         """

@@ -63,6 +63,14 @@ def test_it_imports_neither_click_nor_trio_and_the_command_imports_little_of_it(
     assert output == "['aspenfs.client.connection']\nset()\n"
 
 
+def test_a_node_alone_raises_its_level_for_a_large_result_and_compares_a_prefix(aspen):
+    revision = aspen.put("large/a", bytes(70_000))
+    done = aspen.txn([If.absent("large/a")], [Op.put("large/a", "")], [Op.get("large/a")])
+    assert done.results[0].records[0].value == bytes(70_000)
+    unchanged = [If.mod_revision("large/", "<", revision + 1, prefix=True)]
+    assert [aspen.txn(unchanged, [Op.put("large/b", "")]).succeeded for _ in range(2)] == [True, False]
+
+
 def test_each_compare_and_operation_means_what_it_says(aspen):
     revision = aspen.put("é/a", "1")
     holding = [If.exists("é/a"), If.absent("b"), If.empty("b"), If.value("é/a", "<", "2")]

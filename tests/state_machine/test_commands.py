@@ -152,7 +152,7 @@ def test_hostile_bytes_are_an_invalid_argument(data: bytes) -> None:
         _packed(1, commands.TXN, 1, None, ((), ((8, b"k/a", b"", 0, {}),), ())),
         _packed(1, commands.TXN, 1, None, ((), (), ((8,),))),
         _packed(1, commands.TXN, 1, None, ((), ((4, b"k/a", ((7, 1),)),), ())),
-        _packed(1, commands.TXN, 1, None, (((8, 1, b"k/a", 1),), (), ())),
+        _packed(1, commands.TXN, 1, None, (((9, 1, b"k/a", 1),), (), ())),
     ],
 )
 def test_what_a_newer_release_wrote_is_told_from_what_is_malformed(data: bytes) -> None:

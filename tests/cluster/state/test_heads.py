@@ -14,6 +14,7 @@ from aspenfs.limits import MIB
 from aspenfs.state_machine import ranges
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.types import delete, put
+from tests.support.forge.hosted import in_trio
 from tests.support.state_machine.entries import run
 
 
@@ -37,6 +38,7 @@ def settle(engine, state):
     engine.overlay.evict(engine.revision)
 
 
+@in_trio
 async def test_names_sizes_and_counts_are_those_of_their_revision(engine, state):
     draw, states = random.Random(1), {}
     names = [b"k/" + b"m" * size + end for size in (1, 497, 498, 1000) for end in (b"", b"\0", b"a", b"z")]
@@ -62,6 +64,7 @@ async def test_names_sizes_and_counts_are_those_of_their_revision(engine, state)
         assert await ranges.count(engine.overlay, start, end, at, change) == len(whole)
 
 
+@in_trio
 async def test_a_count_of_many_steps_ignores_the_changes_between_them(engine, state):
     for first in range(0, 9000, 100):
         revision = run(engine, *(put(b"k/%04d" % number, b"") for number in range(first, first + 100)))

@@ -125,13 +125,14 @@ def _overlap(keys: set[bytes], spans: Sequence[dict[str, Any]]) -> bool:
 # --- compares ---
 
 
-def store_compare(compare: Any) -> dict[str, Any] | None:
+def store_compare(compare: Any, *, has_ranges: bool = False) -> dict[str, Any] | None:
     """Returns a compare in the form of the control socket, or None if the store cannot evaluate it."""
     field, _, target = _TARGETS[compare.target]
     operand = getattr(compare, field)
-    if compare.range_end or not target or (target != "value" and operand < 0):
+    if (compare.range_end and not has_ranges) or not target or (target != "value" and operand < 0):
         return None
-    return {"target": target, "key": compare.key, "operator": _RESULTS[compare.result][1], "operand": operand}
+    keys = span(compare.key, compare.range_end) if compare.range_end else {"key": compare.key}
+    return {"target": target, **keys, "operator": _RESULTS[compare.result][1], "operand": operand}
 
 
 def holds(compare: Any, row: Row | None) -> bool:

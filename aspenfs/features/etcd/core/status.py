@@ -67,6 +67,8 @@ def translate(error: EtcdError | errors.AspenError) -> EtcdError:
         return error
     if found := _TRANSLATED.get(type(error)):
         return EtcdError(found[0], f"etcdserver: {found[1]}")
+    if isinstance(error, errors.UpgradeNeeded):
+        return EtcdError(StatusCode.UNIMPLEMENTED, f"aspenfs: {error}")
     is_invalid = isinstance(error, errors.InvalidArgument | errors.NameTooLong)
     return EtcdError(
         StatusCode.INVALID_ARGUMENT if is_invalid else StatusCode.UNAVAILABLE, f"aspenfs: {error}"

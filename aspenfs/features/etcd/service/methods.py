@@ -200,6 +200,7 @@ class _Methods:
             "node": store.node_id,
             "leader": view.leader,
             "term": view.term,
+            "level": store.level,
             "is_full": store.condition == "full",
             "revision": store.engine.committed_revision,
             "members": [

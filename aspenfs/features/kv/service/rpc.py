@@ -32,6 +32,7 @@ from aspenfs.limits import (
 from aspenfs.seams import Clock
 from aspenfs.state_machine import types
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.levels import LARGE_TXNS
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.store import REVISION, Dedup, Store
 from aspenfs.state_machine.symlinks import MODE, as_regular_file
@@ -42,10 +43,11 @@ KEYS_END = types.prefix_end(KEYS)
 _PREFIX_BYTES = len(KEYS)
 _READS = (types.GET, types.RANGE)
 _OPERATORS = {"=": types.EQUAL, "!=": types.NOT_EQUAL, "<": types.LESS, ">": types.GREATER}
-_NUMBER_TARGETS = {
-    "create": types.compare_create_revision,
-    "mod": types.compare_mod_revision,
-    "version": types.compare_version,
+_TARGETS = {
+    "value": types.VALUE,
+    "create": types.CREATE_REVISION,
+    "mod": types.MOD_REVISION,
+    "version": types.VERSION,
 }
 
 T = TypeVar("T")
@@ -120,11 +122,16 @@ def _compare(body: Any) -> Compare:
     operator = _OPERATORS.get(param(body, "operator", str))
     if operator is None:
         raise errors.InvalidArgument(f"operator must be one of {' '.join(_OPERATORS)}")
-    if target == "value":
-        return types.compare_value(_key(body), operator, param(body, "operand", bytes))
-    if target not in _NUMBER_TARGETS:
+    if target not in _TARGETS:
         raise errors.InvalidArgument(f"target {target!r}: it is exists absent empty value create mod version")
-    return _NUMBER_TARGETS[target](_key(body), operator, int_param(body, "operand"))
+    operand = param(body, "operand", bytes) if target == "value" else int_param(body, "operand")
+    if "start" in body and "key" not in body:
+        return types.compare_each(*key_range(body), _TARGETS[target], operator, operand)
+    return _TARGETS[target], operator, _key(body), operand
+
+
+def _lacks_level(store: Store, compares: Sequence[Compare]) -> bool:
+    return store.level < LARGE_TXNS and any(compare[0] == types.EACH for compare in compares)
 
 
 def _operation(body: Any) -> Operation:
@@ -272,8 +279,27 @@ class KeyMethods:
         # What only reads is not remembered: it may be repeated, and its result may be large.
         is_remembered = any(one[0] not in _READS for one in chain(then, else_))
         dedup = dedup_of(call.params, call.client) if is_remembered else None
-        result = await self._store.txn(compares, then, else_, dedup=dedup)
+        result = await self.run(compares, then, else_, dedup)
         return await self.answer(call, result, then if result.succeeded else else_)
+
+    async def run(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation],
+        dedup: Dedup | None,
+    ) -> TxnResult:
+        """Runs a transaction. A node alone raises its feature level if the transaction needs that."""
+        store = self._store
+        if _lacks_level(store, compares):
+            await store.require_level(LARGE_TXNS)
+        try:
+            return await store.txn(compares, then, else_, dedup=dedup)
+        except errors.TxnTooLarge as error:
+            if not (error.level and store.is_only_member):
+                raise
+            await store.require_level(error.level)
+        return await store.txn(compares, then, else_, dedup=dedup)
 
     async def answer(self, call: Call, result: TxnResult, ran: Sequence[Operation]) -> Any:
         """Waits for the commit of a transaction whose branch `ran`, and answers as `txn` describes."""
@@ -312,6 +338,8 @@ class KeyMethods:
             return False
         try:
             compares, then, else_ = self.transaction(params)
+            if compares and _lacks_level(store, compares):
+                return False
             for operation in then + else_:
                 if operation[0] in _READS:
                     return False
@@ -447,7 +475,10 @@ class KeyChanges:
             sent, is_quiet = 0, False
         if is_quiet and self._reports:
             unread = batches.next_revision
-            yield {"revision": unread - 1, "events": [], "last": True}, (unread, 0)
+            yield self._progress(unread - 1), (unread, 0)
+
+    def _progress(self, revision: int) -> dict[str, Any]:
+        return {"revision": revision, "events": [], "last": True}
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
         return pages((event.key, event.record) for event in events)

@@ -147,7 +147,7 @@ class _UserKeys:
             if all(one[0] == types.GET for one in (*then, *else_)):
                 return TxnResult(store.revision, holds, [store.get(one[1]) for one in branches[holds][1:]])
             try:
-                result = await store.txn(list(checked.guards), branches[holds], [_ABORT], dedup=dedup)
+                result = await self._keys.run(list(checked.guards), branches[holds], [_ABORT], dedup)
             except errors.LeaseNotFound:
                 continue  # if it was the user's lease, the next check reports that
             if not result.succeeded:

@@ -38,7 +38,7 @@ class UserTransaction:
     def holds(self, compares: Sequence[Compare]) -> bool:
         """Evaluates compares. Raises AccessDenied unless the user may read each of their keys."""
         for target, _, key, _ in compares:
-            if target == types.RANGE_EMPTY:
+            if target in (types.RANGE_EMPTY, types.EACH):
                 raise errors.NotSupported(_NO_RANGES)
             self._pin(key)
             self._access.require_read(key[len(KEYS) :])
