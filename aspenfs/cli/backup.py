@@ -63,14 +63,63 @@ identity_option = click.option(
     multiple=True,
     help="Decrypt with the keys in this file, as age-keygen writes it. May be repeated.",
 )
+recipient_option = click.option(
+    "--encrypt-to",
+    "recipients",
+    metavar="RECIPIENT",
+    multiple=True,
+    help="Encrypt it with age for this public key (age1…). May be repeated.",
+)
+recipient_files_option = click.option(
+    "--recipients-file",
+    "recipient_files",
+    metavar="FILE",
+    type=click.Path(dir_okay=False),
+    multiple=True,
+    help="Encrypt it for the public keys in this file, one a line. May be repeated.",
+)
+
+
+class _FileArgument(click.Argument):
+    """An argument that stays out of the subcommand's usage line."""
+
+    def get_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return super().get_usage_pieces(ctx) if self in ctx.command.params else []
+
+
+class _BackupCommand(click.Group):
+    """A command that takes a FILE, unless its first word is the subcommand `schedule`."""
+
+    allow_extra_args, allow_interspersed_args = False, True
+    parse_args, invoke = click.Command.parse_args, click.Command.invoke
+    collect_usage_pieces = click.Command.collect_usage_pieces
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return ["schedule"]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        from aspenfs.cli.backup_schedule import schedule
+
+        return schedule if cmd_name == "schedule" else None
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        own = click.Context(self, parent, info_name)
+        if args[:1] == ["schedule"] and "--verify" not in args and (below := self.get_command(own, args[0])):
+            return below.make_context(args[0], args[1:], own, **extra)
+        return super().make_context(info_name, args, parent, **extra)
 
 
 @click.command(
+    cls=_BackupCommand,
+    no_args_is_help=False,
     epilog=f"""\b
 Examples:
   aspen backup /srv/backups/demo-2026-11-25.aspen
   aspen backup --compress --encrypt-to age1… - | ssh vault 'cat > demo.aspen.zst.age'
   aspen backup --verify --identity backup.key demo.aspen.zst.age
+  aspen backup schedule /srv/backups       every night; see aspen backup schedule --help
 
 \b
 It is one moment of the whole cluster: everything that was written before the command was started, and
@@ -80,27 +129,14 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 "lost" are the chunks that could not be read: {{"chunk", "cause"}}. With --keep-objects also
 "objects_kept_until". If FILE is -, the summary or the JSON goes to stderr.
 
-{EXIT_CODES_HELP}"""
+{EXIT_CODES_HELP}""",
 )
-@click.argument("file", metavar="FILE", type=BACKUP_FILE)
+@click.argument("file", cls=_FileArgument, metavar="FILE", type=BACKUP_FILE)
 @click.option("--verify", is_flag=True, help="Read FILE, which is there, from its first byte to its last.")
 @identity_option
 @click.option("--compress", is_flag=True, help="Compress it with zstd.")
-@click.option(
-    "--encrypt-to",
-    "recipients",
-    metavar="RECIPIENT",
-    multiple=True,
-    help="Encrypt it with age for this public key (age1…). May be repeated.",
-)
-@click.option(
-    "--recipients-file",
-    "recipient_files",
-    metavar="FILE",
-    type=click.Path(dir_okay=False),
-    multiple=True,
-    help="Encrypt it for the public keys in this file, one a line. May be repeated.",
-)
+@recipient_option
+@recipient_files_option
 @click.option("--force", is_flag=True, help="Replace FILE if it is there.")
 @click.option(
     "--stale",
@@ -141,13 +177,14 @@ def backup(
         raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
     if file in _VERBS and not verify:
         raise click.UsageError(
-            "there are no subcommands: `aspen backup FILE` writes a backup, `aspen backup --verify FILE` "
+            "the only subcommand is `aspen backup schedule`. "
+            "`aspen backup FILE` writes a backup, `aspen backup --verify FILE` "
             f"checks one, and `aspen restore FILE` restores it. A file of that name is ./{file}"
         )
     if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
         quiet, as_json = True, False
     with failures():
-        identities, keys = read_identities(identity_files), _read_recipients(recipients, recipient_files)
+        identities, keys = read_identities(identity_files), read_recipients(recipients, recipient_files)
         with ProgressReporter(quiet=quiet or as_json) as reporter, interrupted_by_signals():
             if verify:
                 header, end, lost = _verify(file, identities, reporter)
@@ -155,7 +192,9 @@ def backup(
                 thin = {"keep_ms": keep_ms} if keep_ms else {}
                 params = {"stale": stale, "skip_damaged": skip_damaged, **thin}
                 encode = partial(encoding.encode, compress=compress, recipients=keys, entropy=SystemEntropy())
-                header, end, lost = _take(settings, file, force, encode, reporter, **params)
+                header, end, lost = take(settings, file, force, encode, reporter, **params)
+                if not (stale or lost or file == os.devnull):
+                    report_success(settings, header)
     form = ", compressed" * compress + ", encrypted" * is_encrypted
     if as_json or lost or not quiet:
         _print_result(file, header, end, lost, verify, form, as_json)
@@ -163,16 +202,16 @@ def backup(
         sys.exit(EXIT_REFUSED)
 
 
-def _read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRecipient]":
+def read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRecipient]":
     """Parses the recipients. An empty argument or file is an error, or the backup would be plain."""
     sources = [("--encrypt-to", text) for text in texts]
     sources += [(file, user_files.read_text(file, MIB)) for file in files]
     found: list[AgeRecipient] = []
     for place, text in sources:
-        from aspenfs.crypto.age.keys import read_recipients
+        from aspenfs.crypto.age.keys import read_recipients as parse
 
         try:
-            if not (some := read_recipients(text)):
+            if not (some := parse(text)):
                 raise errors.InvalidArgument("there is no recipient")
         except errors.InvalidArgument as error:
             cause = str(error) if place in files else str(error).removeprefix("line 1: ")
@@ -194,7 +233,7 @@ def read_identities(files: Sequence[str]) -> "Sequence[AgeIdentity]":
 BackupSummary = tuple[BackupHeader, BackupTrailer, tuple[tuple[bytes, str], ...]]
 
 
-def _take(
+def take(
     settings: GlobalOptions,
     file: str,
     force: bool,
@@ -202,6 +241,7 @@ def _take(
     reporter: ProgressReporter,
     **params: int,
 ) -> BackupSummary:
+    """Writes a backup, verifying it before it is encoded. `params` are those of the control method."""
     reporter.say("waiting for the daemon")
     checker = BackupVerifier(file)
 
@@ -220,6 +260,12 @@ def _take(
     progress = checker.progress
     assert progress is not None
     return *checker.finish(), progress.lost
+
+
+def report_success(settings: GlobalOptions, header: BackupHeader) -> None:
+    """Has the status count this backup, unless the daemon has an older release or is gone."""
+    with contextlib.suppress(errors.AspenError), settings.client() as client:
+        client.call("backup.done", created_ns=header.created_ns)
 
 
 def _verify(file: str, identities: "Sequence[AgeIdentity]", reporter: ProgressReporter) -> BackupSummary:

@@ -8,11 +8,9 @@ mount.aspen(8).
 
 import argparse
 import enum
-import errno
 import json
 import os
 import shutil
-import socket
 import stat
 import subprocess
 import sys
@@ -293,6 +291,7 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
     missing afterwards.
     """
     from aspenfs.cluster.peers import addresses, settings  # imported late: they load trio
+    from aspenfs.host.listeners import is_own_address
 
     try:
         own = settings.read(directory.path)
@@ -302,19 +301,9 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
     http = options.http if _is_new(options, "http") else None  # otherwise the daemon retries it
     for where in filter(None, (options.listen or (own and own.listen), http)):
         host = addresses.parse(where, listen=True).host
-        while host and not _is_own_address(host) and time.monotonic() < end:
+        while host and not is_own_address(host) and time.monotonic() < end:
             readiness.sd_notify(f"STATUS=waiting until this host has the address {host}")
             time.sleep(1)
-
-
-def _is_own_address(host: str) -> bool:
-    try:
-        family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family) as probe:
-            probe.bind(address)
-    except OSError as error:
-        return not isinstance(error, socket.gaierror) and error.errno != errno.EADDRNOTAVAIL
-    return True
 
 
 def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:

@@ -7,6 +7,7 @@ daemon's response is described in `daemon/status/document.py`.
 
 import os
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -205,6 +206,8 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
         is_borrowed = any(store["is_target"] and store["read_only"] for store in chunks["stores"])
         mode = "only read: see aspen chunks status" if is_borrowed else f"upload={chunks['upload']}"
         click.echo(f"  chunks: {chunks['target']}, {mode}")
+    if backup_s := daemon.get("figures", {}).get("backup_last_timestamp_seconds"):
+        click.echo(f"  last backup: {format_duration(max(0, int(time.time() - backup_s)))} ago")
     if daemon.get("figures", {}).get("secrets_resealing"):
         click.echo("  secrets: a pass seals the rows anew after a rotation; it needs one unsealed host")
     newest = installed.release()

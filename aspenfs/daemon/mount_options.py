@@ -127,6 +127,12 @@ class MountOptions(_FeatureFields):
     def of_features(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in _OF_FEATURES}
 
+    @property
+    def tls_files(self) -> dict[str, tuple[str, str]]:
+        """The certificate and the key of each address that has them, by the address's option."""
+        pairs = {name: (getattr(self, f"{name}_cert"), getattr(self, f"{name}_key")) for name in _WITH_TLS}
+        return {name: pair for name, pair in pairs.items() if all(pair)}
+
     def files(self, *, only_tls: bool = False) -> list[str]:
         """Returns the files that the remembered options name."""
         names = [name for name in REMEMBERED if _VALUES[name][1] is absolute_path and getattr(self, name)]

@@ -41,8 +41,11 @@ from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.open_writers import OpenWriters
 from aspenfs.daemon.outage_reads import OUTAGE_TABLE, OutageReads
 from aspenfs.daemon.readiness import MountCallbacks
+from aspenfs.daemon.status.backups import BackupStatus
+from aspenfs.daemon.status.certificates import CertificateExpiry
 from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
+from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
@@ -263,7 +266,22 @@ class Node:
         cluster.health_checks.add(
             self.losses.problems, self.chunks_control.problems, cluster.acl_problems, trees.problems
         )
-        cluster.health_checks.add(self.listeners.problems)
+        self._backups = BackupStatus(directory.path, peers, clock)
+        self._next_start = NextStart(
+            options, lambda: [one.address for one in chunks.buckets.settings.places.values()]
+        )
+        self._certificates = CertificateExpiry(
+            options,
+            lambda: self.front.certificate,
+            lambda: cluster.peering.certificates.expires_ns if cluster.peering.certificates else 0,
+            clock,
+        )
+        cluster.health_checks.add(self.listeners.problems, self._certificates.problems)
+        status.figures.extend((self._backups.figures, self._next_start.figures))
+        status.warnings.extend(
+            (self._certificates.warnings, self._next_start.warnings, self._backups.warnings)
+        )
+        status.series.append(self._certificates.series)
         status.figures.extend(
             (self.listeners.figures, trees.figures, chunks.objects.figures, self.front.figures)
         )
@@ -464,6 +482,7 @@ class Node:
         handlers = {
             "check": check.handle,
             "backup": backup.handle,
+            "backup.done": self._backups.handle,
             "sync": self._sync,
             "chunks.check": with_keepalive(objects_check.handle),
             **self.cluster.handlers(),
@@ -534,6 +553,8 @@ class Node:
     def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks, echo: Echo) -> None:
         self._facts["options"] = self.options.words  # a full disk may keep them out of mount.json
         progress.mounted()
+        for part in (self._backups, self._next_start, self._certificates):
+            nursery.start_soon(part.run)
         nursery.start_soon(repeat, _REFILL_S, self._refill_start_reserve)
         self._is_kept = self.takeover is not None
         nursery.start_soon(self._announce, progress)

@@ -5,7 +5,9 @@ so that a typing error is refused. If the node has mounted with them before, nob
 failure is a problem in the status until a retry succeeds.
 """
 
+import errno
 import logging
+import socket
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
@@ -21,6 +23,16 @@ FIRST_ATTEMPT_S: Final = 3.0  # for which a resolver or a certificate's disk may
 _ADVICE: Final = f"fix that, or change the option with `aspen restart -o`; it is retried every {RETRY_S:g} s"
 
 OpenListener = Callable[[], Awaitable[object]]
+
+
+def is_own_address(host: str) -> bool:
+    try:
+        family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family) as probe:
+            probe.bind(address)
+    except OSError as error:
+        return not isinstance(error, socket.gaierror) and error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 class Listeners:

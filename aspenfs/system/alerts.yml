@@ -68,6 +68,48 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} certificates expire unrenewed: see `aspen status` on {{ $labels.instance }}"
+      - alert: AspenListenerDown
+        expr: aspen_listeners_down > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot listen on {{ $value }} of its addresses"
+      - alert: AspenNextStartWouldFail
+        expr: aspen_next_start_failures > 0 or aspen_secrets_unseal_file_unusable > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Something would fail at the next start of {{ $labels.instance }}"
+      - alert: AspenCertificateExpiring
+        expr: aspen_certificates_expiring > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of HTTPS or etcd's API on {{ $labels.instance }} expires soon, or has expired"
+      - alert: AspenIssuerExpiring
+        expr: max without (instance) (aspen_secrets_issuers_expiring) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The default issuers of {{ $value }} PKI engines expire soon"
+      - alert: AspenTokensExpiring
+        expr: max without (instance) (aspen_secrets_tokens_expiring) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} long-lived tokens expire soon"
+      - alert: AspenBackupOverdue
+        expr: aspen_backup_overdue > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup has failed or is late, as {{ $labels.instance }} sees it"
+      - alert: AspenNoBackup
+        expr: max without (instance) (aspen_backup_last_timestamp_seconds) == 0
+        for: 8d
+        labels: {severity: warning}
+        annotations:
+          summary: "No member knows of a backup of this cluster"
       - alert: AspenUploadsStalled
         expr: aspen_objects_upload_stalled_seconds > 600
         labels: {severity: critical}

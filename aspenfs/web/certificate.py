@@ -6,17 +6,20 @@ The certificates that nodes use between themselves are in `cluster/peers/`.
 import logging
 import os
 import ssl
+import time
 from pathlib import Path
 from typing import Final, Self, cast
 
 import trio
 
 from aspenfs.errors import InvalidArgument
+from aspenfs.host.validity import ValidityPeriod
 from aspenfs.limits import HTTP_CERTIFICATE_CHECK_S
 
 log = logging.getLogger(__name__)
 
 _FileStamps = tuple[tuple[int, int, int], ...]  # of both files: inode, size, time of the last change
+_NEVER_S: Final = 253_402_300_799  # RFC 5280 §4.1.2.5: no known expiry
 _NO_PASSWORD: Final = ""  # else OpenSSL would ask on a terminal for that of an encrypted key
 
 
@@ -29,7 +32,7 @@ class ReloadingCertificate:
         """Loads both files. Raises InvalidArgument if one cannot be read or they do not match."""
         self._files = certificate, key
         self._mark = self._stat_files()
-        self.context, self._pems = self._load()
+        self.context, self._pems, self.validity = self._load()
         self._requesting: tuple[ssl.SSLContext, ssl.SSLContext] | None = None  # `context`, and its sibling
         self._building = trio.Lock()
 
@@ -73,7 +76,10 @@ class ReloadingCertificate:
 
     async def _reload_context(self) -> None:
         try:
-            self.context, self._pems = await trio.to_thread.run_sync(self._load, abandon_on_cancel=True)
+            context, pems, validity = await trio.to_thread.run_sync(self._load, abandon_on_cancel=True)
+            if validity.end_s <= time.time() < self.validity.end_s:
+                raise InvalidArgument(f"{self._files[0]}: the certificate has expired")
+            self.context, self._pems, self.validity = context, pems, validity
             log.info("http: took up the new certificate file=%s", self._files[0])
         except InvalidArgument as error:
             log.warning("http: goes on with the former certificate: %s", error)
@@ -88,15 +94,16 @@ class ReloadingCertificate:
             found.append((status.st_ino, status.st_size, status.st_mtime_ns))
         return tuple(found)
 
-    def _load(self) -> tuple[ssl.SSLContext, tuple[bytes, bytes]]:
-        """Returns a new context, and the contents of both files."""
+    def _load(self) -> tuple[ssl.SSLContext, tuple[bytes, bytes], ValidityPeriod]:
+        """Returns a new context, the contents of both files, and the certificate's validity."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
         certificate, key = self._files
         try:
             context.load_cert_chain(certificate, key, _NO_PASSWORD)
-            return context, (Path(certificate).read_bytes(), Path(key).read_bytes())
+            chain = Path(certificate).read_bytes()
+            return context, (chain, Path(key).read_bytes()), _validity(chain)
         except ssl.SSLError as error:
             cause = (
                 "does not belong to this key" if error.reason == "KEY_VALUES_MISMATCH" else "cannot be read"
@@ -106,6 +113,16 @@ class ReloadingCertificate:
             ) from None
         except OSError as error:
             raise InvalidArgument(f"{certificate}, {key}: {error.strerror}") from None
+
+
+def _validity(chain_pem: bytes) -> ValidityPeriod:
+    from cryptography import x509
+
+    try:
+        own = x509.load_pem_x509_certificate(chain_pem)
+    except (ValueError, x509.InvalidVersion):  # OpenSSL is more lenient, and serves it
+        return ValidityPeriod(0, _NEVER_S)
+    return ValidityPeriod(own.not_valid_before_utc.timestamp(), own.not_valid_after_utc.timestamp())
 
 
 def _requesting(chain_pem: bytes, key_pem: bytes) -> ssl.SSLContext:

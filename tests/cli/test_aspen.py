@@ -63,6 +63,8 @@ def test_synonyms_work_wherever_one_of_them_does(commands, synonyms):
 
 def test_every_mistyped_command_gets_a_suggestion(tmp_path, commands):
     for line, one in commands.items():
+        if line == "backup schedule":  # any other word there is the name of a file
+            continue
         assert f"'{one.info_name}'" in Aspen(tmp_path)(f"{line}x", USAGE).partition("Did you mean")[2]
 
 

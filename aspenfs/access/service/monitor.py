@@ -30,7 +30,7 @@ class SecretsMonitor:
 
     def warnings(self) -> list[ClusterProblem]:
         losses = [loss for trail in self._trails for loss in trail.losses()]
-        if (failure := self._seal.file_failure) and self._seal.is_open and self._seal.was_replaced:
+        if (failure := self._seal.file_warning) and self._seal.is_open:
             cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
             return [ClusterProblem(cause, "put a current opener's key or unseal_key into it"), *losses]
         if not figures(self._seal).get("sealed"):
@@ -41,4 +41,4 @@ class SecretsMonitor:
         return [ClusterProblem("the secrets are sealed on this node", advice), *losses]
 
     def series(self) -> dict[str, float]:
-        return {}
+        return {"unseal_file_unusable": int(bool(self._seal.file_warning) and self._seal.is_open)}

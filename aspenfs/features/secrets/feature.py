@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.events.core.decoder import EventDecoder
     from aspenfs.features.resources import Resources
-    from aspenfs.features.secrets.service.renewer import CertificateRenewer
+    from aspenfs.features.secrets.service.expiries import ExpiryMonitor
     from aspenfs.features.secrets.tree.tree import SecretsTree
 
 
-_RENEWERS: Final[WeakKeyDictionary[SecretsTree, CertificateRenewer]] = WeakKeyDictionary()
+_MONITORS: Final[WeakKeyDictionary[SecretsTree, ExpiryMonitor]] = WeakKeyDictionary()
 
 
 def _make(resources: Resources) -> SecretsTree:
@@ -61,17 +61,18 @@ def _rights(resources: Resources, tree: object) -> ResourceRights:
     return SecretRights(resources.part(AccessCore))
 
 
-def _renewer(resources: Resources, tree: SecretsTree) -> CertificateRenewer:
-    """Returns the node's one renewer, which is both its monitor and its background task."""
+def _monitor(resources: Resources, tree: SecretsTree) -> ExpiryMonitor:
+    """Returns the node's one monitor, which is also its background task."""
+    from aspenfs.features.secrets.service.expiries import ExpiryMonitor
     from aspenfs.features.secrets.service.renewer import CertificateRenewer
 
-    if tree not in _RENEWERS:
-        _RENEWERS[tree] = CertificateRenewer(tree.core, resources.node_names)
-    return _RENEWERS[tree]
+    if tree not in _MONITORS:
+        _MONITORS[tree] = ExpiryMonitor(tree.core, CertificateRenewer(tree.core, resources.node_names))
+    return _MONITORS[tree]
 
 
 async def _run(resources: Resources, tree: SecretsTree) -> None:
-    await _renewer(resources, tree).run()
+    await _monitor(resources, tree).run()
 
 
 FEATURE: Final = Feature(
@@ -80,7 +81,7 @@ FEATURE: Final = Feature(
     make=_make,
     events=_events,
     rights=_rights,
-    monitor=_renewer,
+    monitor=_monitor,
     run=_run,
     commands={
         "secrets": (

@@ -51,6 +51,8 @@ def test_listeners_that_fail_at_a_boot_are_reported_and_come_up_later(tmp_path):
         trust = HTTPSHandler(context=ssl.create_default_context(cafile=certificate))
         with build_opener(trust, ProxyHandler({})).open(f"https://localhost:{https}/v1/sys/init") as answer:
             assert json.load(answer)["initialized"] is False
+        node.aspen("backup", str(tmp_path / "backup"))
+        assert b"last backup: " in node.aspen("status", check=False)
         (node.state / "node.key").unlink()
         with pytest.raises(AssertionError, match=r"the old one stays.*node\.key"):
             node.restart()

@@ -5,7 +5,6 @@ The inputs are rows that are readable while sealed: the share sets (`share_sets.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -102,6 +101,7 @@ class Seal:
         self._is_removed = False
         self.is_outdated = False  # it has sealed itself, since its root key was replaced
         self.file_failure = ""  # why the file of `unseal=` does not open the secrets
+        self.file_warning = ""  # why that file would fail at the next start
         self.on_unsealed: list[Callable[[], object]] = []  # called after each unseal
         self._offered_root = b""  # of the set to which the last share belonged
 
@@ -467,13 +467,6 @@ class Seal:
         """Loads the root key if it was replaced. Seals this node and raises Sealed if it did not get it."""
         while self.keys.term and self._is_root_newer() and await self.refresh():
             pass
-
-    @property
-    def was_replaced(self) -> bool:
-        """Whether the root key has ever been replaced. False if the state cannot be read."""
-        with suppress(errors.Corrupt, errors.Diverged):
-            return self._store.get(ROOT) is not None
-        return False
 
     def _is_root_newer(self) -> bool:
         row = self._store.get(ROOT)

@@ -368,6 +368,11 @@ class TokenRows:
         for at in range(0, len(gone), _BATCH):
             await self._storage.commit({f"ended/{id_}": None for id_, _ in gone[at : at + _BATCH]})
 
+    def expiring(self, until_s: int) -> Iterable[str]:
+        """Yields the IDs of the stored tokens that expire by `until_s`, the earliest first."""
+        rows = takewhile(lambda row: row <= f"expiry/{until_s:012d}-~", self._storage.walk("expiry/"))
+        return (row.partition("-")[2] for row in rows)
+
     def has_expired(self, now_ns: int) -> bool:
         """Whether any stored token has expired by `now_ns`, so that `expire` has work."""
         return any(row <= f"{now_ns // SECOND_NS:012d}-~" for row in self._storage.names("expiry/", limit=1))

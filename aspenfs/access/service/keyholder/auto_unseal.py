@@ -69,17 +69,19 @@ class AutoUnseal:
     async def check(self) -> None:
         """Notes whether the file would unseal this unsealed node at its next start."""
 
-        def look() -> object:  # a pipe would block the key process
-            return self._file_identity() if os.path.isfile(self._path) else None
+        def look() -> tuple[object, bool]:
+            return self._file_identity(), os.path.isfile(self._path)
 
-        # In a thread, since release 0.3.0 accepted a file that this daemon serves.
-        file = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
-        if file is not None and (inputs := (self._seal.config, file)) != self._checked:
+        file, is_regular = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
+        is_pipe = file is not None and not is_regular  # it would block the key process
+        if not is_pipe and (inputs := (self._seal.config, file)) != self._checked:
             try:
                 await self._seal.check_file(self._path)
-                self._seal.file_failure = ""
-            except (errors.AccessDenied, errors.InvalidArgument, errors.NotFound) as refusal:
-                self._seal.file_failure = str(refusal)
+                self._seal.file_warning = ""
+            except errors.Sealed:
+                return
+            except errors.AspenError as refusal:
+                self._seal.file_warning = str(refusal)
             self._checked = inputs
 
     async def ready(self) -> str:

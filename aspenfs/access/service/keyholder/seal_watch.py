@@ -1,7 +1,7 @@
 """Keeps this node's seal in step with the cluster, also while no request arrives.
 
 A removed member seals itself. So does a member that has missed a replacement of the root key, which then
-tries its `unseal=FILE` again. The other members check that file, since a replacement may have ended its key.
+tries its `unseal=FILE` again. An unsealed member checks that the file would work at its next start.
 """
 
 import logging
@@ -18,6 +18,7 @@ from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
+CHECK_FILE_S: Final = 4.0
 
 
 async def seal_when_removed(core: AccessCore, is_removed: Callable[[], bool]) -> None:
@@ -34,11 +35,20 @@ async def seal_when_removed(core: AccessCore, is_removed: Callable[[], bool]) ->
 
 async def follow_root_key(core: AccessCore, unseal_file: str | None) -> None:
     unseal = None if unseal_file is None else AutoUnseal(core, core.store, unseal_file)
+    async with trio.open_nursery() as nursery:
+        if unseal is not None:
+            nursery.start_soon(_check_file, core, unseal)  # apart, since the file's disk may hang
+        while True:
+            await trio.sleep(LOOK_S)
+            with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):
+                await core.seal.follow_root()
+            if core.seal.is_outdated and unseal is not None:
+                await unseal.run()
+
+
+async def _check_file(core: AccessCore, unseal: AutoUnseal) -> None:
     while True:
-        await trio.sleep(LOOK_S)
-        with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):
-            await core.seal.follow_root()
-            if unseal is not None and core.seal.is_open and core.seal.was_replaced:
+        await trio.sleep(CHECK_FILE_S)
+        if core.seal.is_open:
+            with suppress(errors.Corrupt, errors.Diverged):
                 await unseal.check()
-        if core.seal.is_outdated and unseal is not None:
-            await unseal.run()

@@ -62,7 +62,7 @@ class Outlook(NamedTuple):
 
 
 class CertificateRenewer:
-    """The renewals of one node, and the feature's `Monitor`. `nodes` returns the ids of the members."""
+    """The renewals of one node, and their warnings. `nodes` returns the ids of the members."""
 
     def __init__(self, core: AccessCore, nodes: Callable[[], Collection[int]]) -> None:
         self._core, self._nodes = core, nodes

@@ -115,3 +115,14 @@ def test_a_file_on_a_disk_that_hangs_does_not_hold_the_mount_up(run):
             assert "does not answer" in await host.unseal.ready()
 
     run(case)
+
+
+def test_a_file_that_is_lost_while_the_secrets_are_open_is_only_a_warning(run):
+    async def case(host, nursery):
+        await host.make_secrets()
+        await host.unseal.run()
+        host.key.unlink()
+        await host.unseal.check()
+        assert ("No such file" in host.seal.file_warning, host.unseal.problem()) == (True, None)
+
+    run(case)

@@ -1,0 +1,247 @@
+"""`aspen backup schedule`: sets up regular encrypted backups, and takes, verifies and prunes them.
+
+The private key is kept elsewhere. So each backup gets one more recipient, whose key exists only in this
+process, and is read back with that. This verifies every byte of the file, but not that anybody still has
+the private key.
+"""
+
+import fcntl
+import os
+import re
+import time
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.backup import encoding, verification
+from aspenfs.backup import schedule as schedule_file
+from aspenfs.backup.schedule import PERIODS_S, BackupSchedule
+from aspenfs.cli import backup, backup_timer
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.crypto.age.hybrid import HybridIdentity, HybridRecipient
+from aspenfs.crypto.age.x25519 import X25519Identity
+from aspenfs.daemon import last_mount
+from aspenfs.host import identity
+from aspenfs.host.disk import sync_directory
+from aspenfs.host.system import SystemEntropy
+
+RECIPIENTS_FILE: Final = "backup-recipients"  # in the state directory
+_SUFFIX: Final = ".aspen.zst.age"
+
+
+def _time_of_day(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
+    if text is not None and not re.fullmatch("([01]?[0-9]|2[0-3]):[0-5][0-9]", text):
+        raise click.BadParameter("it is a time of day such as 03:00")
+    return text and text.zfill(5)
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen backup schedule /srv/backups
+  aspen backup schedule --every hour --keep 48    the other settings stay
+  aspen backup schedule                           shows the schedule
+
+\b
+With --json: {{"schedule", "backups"}}. "schedule" is null, or {{"directory", "every", "at", "keep",
+"timer", "failure"}}; "backups" are its files, the oldest first.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False))
+@click.option("--every", type=click.Choice(list(PERIODS_S)), help="Default: day. A week's is on Sunday.")
+@click.option("--at", metavar="HH:MM", callback=_time_of_day, help="In local time. Default: 03:00.")
+@click.option("--keep", metavar="COUNT", type=click.IntRange(min=1), help="Backups to keep. Default: 14.")
+@backup.recipient_option
+@backup.recipient_files_option
+@click.option("--timer/--no-timer", "has_timer", default=None, help="Without the timer, have cron use --run.")
+@click.option("--run", is_flag=True, help="Take a backup and prune now, as the timer does.")
+@click.option("--off", is_flag=True, help="Remove the schedule and its timer. The backups stay.")
+@json_option
+@click.pass_obj
+def schedule(
+    settings: GlobalOptions,
+    /,
+    recipients: tuple[str, ...],
+    recipient_files: tuple[str, ...],
+    run: bool,
+    off: bool,
+    as_json: bool,
+    **given: Any,
+) -> None:
+    """Write an encrypted backup into DIR now, and then every night by a systemd timer.
+
+    Each backup is read back, decrypted with a one-time key, and verified. Only then are this node's oldest
+    scheduled backups deleted. The default recipients are those of `aspen setup`, in the file
+    backup-recipients of the state directory.
+    """
+    changes = {name: value for name, value in given.items() if value is not None}
+    if run + off + bool(changes or recipients or recipient_files) > 1:
+        raise click.UsageError("--run and --off go with no other setting")
+    if changes.get("directory") == "":
+        raise click.UsageError("DIR is empty")
+    with failures(), backup.interrupted_by_signals():
+        state = settings.directory.path
+        if keys := backup.read_recipients(recipients, recipient_files):
+            changes["recipients"] = " ".join(map(str, keys))
+        if off:
+            backup_timer.remove(state)  # also for a node that is gone
+        if run or changes or (off and state.exists()):
+            with _locked(state), ProgressReporter(quiet=as_json) as reporter:
+                if off:
+                    identity.remove_file(state / schedule_file.FILE_NAME)
+                elif run:
+                    _run(settings, reporter)
+                else:
+                    _change(settings, changes, reporter)
+        _show(state, as_json)
+
+
+@contextmanager
+def _locked(state: Path) -> Generator[None, None, None]:
+    descriptor = os.open(state, os.O_RDONLY)
+    try:
+        if (owner := os.fstat(descriptor).st_uid) != os.geteuid():
+            raise Failure(f"{state} belongs to uid {owner}", advice="run this as that user")
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise errors.Busy("a scheduled backup is running; wait until it has finished") from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _required(state: Path) -> BackupSchedule:
+    if (found := schedule_file.read(state)) is None:
+        raise Failure("no backups are scheduled on this host", advice="aspen backup schedule DIR")
+    return found
+
+
+def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: ProgressReporter) -> None:
+    """Saves the changed schedule, but only once a backup has worked with its directory and its keys."""
+    state = settings.directory.path
+    old = (schedule_file.read(state) or BackupSchedule()) if "directory" in changes else _required(state)
+    new = old._replace(**changes)
+    if new.has_timer:
+        backup_timer.check()
+    if "directory" in changes:
+        directory, last = Path(new.directory).resolve(), last_mount.find(settings.directory)
+        for place in (state.resolve(), *([Path(last.mountpoint)] if last else [])):
+            if directory.is_relative_to(place):
+                cause = f"{directory} is inside {place}, and would be lost with the cluster"
+                raise Failure(cause, advice="name a directory on another disk")
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        new = new._replace(directory=str(directory), disk=_disk_of(directory))
+    is_proven = (new.directory, new.recipients) == (old.directory, old.recipients) and _own_files(state, new)
+    if not is_proven or new.failure or new.is_overdue(time.time_ns()):
+        _take(settings, new, reporter)
+        new = new._replace(last_ns=time.time_ns(), failure="")
+    schedule_file.write(state, new)
+    if new.has_timer:
+        backup_timer.install(state, new)
+    else:
+        backup_timer.remove(state)
+
+
+def _run(settings: GlobalOptions, reporter: ProgressReporter) -> None:
+    state = settings.directory.path
+    plan = _required(state)
+    try:
+        with failures():
+            newest = _take(settings, plan, reporter)
+            plan = plan._replace(last_ns=time.time_ns(), failure="")
+            others = [file for file in reversed(_own_files(state, plan)) if file != newest]
+            for file in others[plan.keep - 1 :]:
+                file.unlink()
+    except Failure as error:
+        plan = plan._replace(failure=error.message)
+        raise
+    finally:
+        with suppress(OSError):  # a full state disk does not spoil the backup
+            schedule_file.write(state, plan)
+
+
+def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressReporter) -> Path:
+    """Writes a backup under a hidden name, verifies it from the disk, and returns its final path."""
+    state, directory = settings.directory.path, Path(plan.directory)
+    for leftover in _own_files(state, plan, r"\.+{}\.unverified.*"):  # of a run that was killed
+        leftover.unlink()
+    if _disk_of(directory) != plan.disk:
+        advice = f"mount it, or accept the change with `aspen backup schedule {directory}`"
+        raise Failure(f"{directory} is no longer on the disk that was mounted at {plan.disk}", advice=advice)
+    files = [] if plan.recipients else [str(state / RECIPIENTS_FILE)]
+    if not all(map(os.path.exists, files)):
+        advice = "give --encrypt-to the public key that `age-keygen -o KEY` prints, and keep KEY elsewhere"
+        raise Failure(f"there is no key to encrypt for: {files[0]} is missing", advice=advice)
+    keys = backup.read_recipients(plan.recipients.split(), files)
+    is_post_quantum = any(isinstance(key, HybridRecipient) for key in keys)  # X25519 would weaken the file
+    once = (HybridIdentity if is_post_quantum else X25519Identity)(os.urandom(32))
+    encode = partial(
+        encoding.encode, compress=True, recipients=[*keys, once.recipient], entropy=SystemEntropy()
+    )
+    file = directory / f"{_prefix(state)}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{_SUFFIX}"
+    draft = file.with_name(f".{file.name}.unverified")
+    try:
+        header, *_ = backup.take(settings, str(draft), False, encode, reporter)
+        with draft.open("rb") as written:
+            os.posix_fadvise(written.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            plain = encoding.decode(written, str(file), [once])
+            verification.read(plain, str(file), progress=backup.progress_callback(reporter))
+        draft.rename(file)
+        sync_directory(directory)
+    finally:
+        draft.unlink(missing_ok=True)
+    backup.report_success(settings, header)
+    return file
+
+
+def _prefix(state: Path) -> str:
+    """Returns the start of this node's file names. A restored cluster has another id, and so never prunes the
+    backup that it came from.
+    """
+    if (node := identity.read(state)) is None:
+        raise Failure(f"{state} holds no node", advice="run this on a member, or name its --state-dir")
+    return f"{node.name}-{node.cluster_id.hex()[:8]}-n{node.node_id}-"
+
+
+def _own_files(state: Path, plan: BackupSchedule, form: str = "{}") -> list[Path]:
+    """Returns the backups of this node's schedule, the oldest first. `form` is a pattern around the name."""
+    pattern = form.format(re.escape(_prefix(state)) + r"\d{8}T\d{6}Z" + re.escape(_SUFFIX))
+    return sorted(file for file in Path(plan.directory).glob("*") if re.fullmatch(pattern, file.name))
+
+
+def _disk_of(directory: Path) -> str:
+    return str(next(filter(os.path.ismount, (directory, *directory.parents))))
+
+
+def _show(state: Path, as_json: bool) -> None:
+    plan = schedule_file.read(state)
+    files = [str(file) for file in _own_files(state, plan)] if plan else []
+    timer = f"{backup_timer.name(state)}.timer" if plan and plan.has_timer else None
+    if as_json:
+        names = "directory", "every", "at", "keep", "failure"
+        shown = {name: getattr(plan, name) for name in names} | {"timer": timer} if plan else None
+        print_json({"schedule": shown, "backups": files})
+    elif plan is None:
+        click.echo("no backups are scheduled on this host; `aspen backup schedule DIR` schedules them")
+    else:
+        at = f"minute {plan.at[3:]}" if plan.every == "hour" else plan.at
+        how = f"at {at}, by {timer}" if timer else "if you run `aspen backup schedule --run` that often"
+        click.echo(
+            f"a backup every {plan.every} {how}\n  {plan.directory} has {len(files)}, and keeps {plan.keep}"
+        )
+        if files:
+            click.echo(f"  the newest: {files[-1]}")
+            click.echo("  test your private key where you keep it: aspen backup --verify --identity KEY FILE")
+            if os.stat(plan.directory).st_dev == state.stat().st_dev:
+                click.echo("  they are on the same disk as the node: copy them to another place")
+        if plan.failure:
+            click.echo(f"  the last run has failed: {plan.failure}")

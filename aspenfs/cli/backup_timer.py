@@ -1,0 +1,91 @@
+"""Installs and removes the systemd timer and service that run a node's scheduled backups."""
+
+import os
+import subprocess
+import zlib
+from pathlib import Path
+from typing import Final
+
+from aspenfs.backup.schedule import BackupSchedule
+from aspenfs.console.output import Failure
+from aspenfs.daemon import last_mount
+from aspenfs.host import identity, installed
+from aspenfs.host.disk import sync_directory
+from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
+
+UNITS: Final = Path("/etc/systemd/system")
+_HEAD: Final = """\
+# Written by `aspen backup schedule`, which replaces this file. Use `systemctl edit` for your own settings.
+[Unit]
+Description=Backup of aspenfs
+Documentation=man:aspen(1)
+"""
+
+
+def name(state: Path) -> str:
+    return "aspenfs-backup" + ("" if state == ROOT_STATE_DIR else f"-{zlib.crc32(bytes(state)):08x}")
+
+
+def check() -> None:
+    if os.geteuid() or not Path("/run/systemd/system").exists():
+        advice = "add --no-timer, and have cron run `aspen backup schedule --run`"
+        raise Failure("the timer needs root, and a host that runs systemd", advice=advice)
+
+
+def unit_texts(state: Path, schedule: BackupSchedule) -> dict[str, str]:
+    """Returns both units by their file names."""
+    calendar = {"hour": f"*{schedule.at[2:]}", "day": schedule.at, "week": f"Sun {schedule.at}"}
+    last, program = last_mount.find(StateDirectory(state)), installed.program("aspen")
+    service = f"""\
+After=remote-fs.target {last.unit if last else ""}
+RequiresMountsFor={_quoted(schedule.disk)}
+
+[Service]
+Type=oneshot
+ExecStart={_quoted(program)} --state-dir {_quoted(state).replace("$", "$$")} backup schedule --run
+# A run after a boot may find no quorum yet.
+Restart=on-failure
+RestartSec=20min
+Nice=10
+LimitCORE=0
+"""
+    timer = f"""
+[Timer]
+OnCalendar={calendar[schedule.every]}
+Persistent=true
+
+[Install]
+WantedBy=timers.target
+"""
+    return {f"{name(state)}.service": _HEAD + service, f"{name(state)}.timer": _HEAD + timer}
+
+
+def install(state: Path, schedule: BackupSchedule) -> None:
+    for file, text in unit_texts(state, schedule).items():
+        identity.write_file(UNITS / file, os.fsencode(text))
+        (UNITS / file).chmod(0o644)
+    systemctl("enable", f"{name(state)}.timer")  # which also reloads the units
+    sync_directory(UNITS / "timers.target.wants")
+    systemctl("restart", f"{name(state)}.timer")
+
+
+def remove(state: Path) -> None:
+    timer, service = (UNITS / f"{name(state)}.{kind}" for kind in ("timer", "service"))
+    if timer.exists():
+        systemctl("disable", "--now", timer.name)
+        systemctl("stop", service.name)
+        identity.remove_file(timer)
+        identity.remove_file(service)
+        systemctl("daemon-reload")
+
+
+def systemctl(*words: str) -> None:
+    done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Failure(f"systemctl {' '.join(words)} has failed: {done.stderr.strip()}")
+
+
+def _quoted(path: Path | str) -> str:
+    """Returns a path as one word of systemd.syntax(7)."""
+    escapes = {"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"}
+    return '"' + "".join(escapes.get(character, character) for character in str(path)) + '"'

@@ -1,0 +1,74 @@
+"""Reports the expiry of the certificates that this node shows: first a warning, and afterwards a problem."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.host.listeners import RETRY_S
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.validity import ValidityPeriod
+from aspenfs.seams import Clock
+from aspenfs.web.certificate import ReloadingCertificate
+
+_THEN: Final = {"http": "the node loads it by itself", "etcd": "then run `aspen restart`"}
+
+
+class CertificateExpiry:
+    """`http` returns the certificate in use. `node_expiry_ns` is that of the certificate between members,
+    or 0; `health_checks.py` reports its problem.
+    """
+
+    def __init__(
+        self,
+        options: MountOptions,
+        http: Callable[[], ReloadingCertificate | None],
+        node_expiry_ns: Callable[[], int],
+        clock: Clock,
+    ) -> None:
+        self._files, self._http, self._node_expiry_ns, self._clock = (
+            options.tls_files,
+            http,
+            node_expiry_ns,
+            clock,
+        )
+        self._etcd: ReloadingCertificate | None = None
+
+    async def run(self) -> None:
+        """Reads the certificate of etcd's API once, as its process does."""
+        while "etcd" in self._files and self._etcd is None:
+            with suppress(errors.InvalidArgument):
+                self._etcd = await ReloadingCertificate.load(*self._files["etcd"])
+            await trio.sleep(RETRY_S)
+
+    def _served(self) -> dict[str, ValidityPeriod]:
+        return {name: one.validity for name, one in (("http", self._http()), ("etcd", self._etcd)) if one}
+
+    def _ending(self, *, has_expired: bool) -> list[ClusterProblem]:
+        now_s = self._clock.time_ns() / 1e9
+        return [
+            ClusterProblem(
+                f"the certificate of {name}_cert= {one.describe(now_s)}",
+                f"renew {self._files[name][0]}; {_THEN[name]}",
+            )
+            for name, one in self._served().items()
+            if one.is_ending(now_s) and has_expired == (one.end_s <= now_s)
+        ]
+
+    def problems(self) -> list[ClusterProblem]:
+        return self._ending(has_expired=True)
+
+    def warnings(self) -> list[ClusterProblem]:
+        return self._ending(has_expired=False)
+
+    def series(self) -> dict[str, float]:
+        ends = {name: one.end_s for name, one in self._served().items()} | {
+            "node": self._node_expiry_ns() // 10**9
+        }
+        found = {
+            f'certificate_expiry_timestamp_seconds{{use="{use}"}}': end for use, end in ends.items() if end
+        }
+        return found | {"certificates_expiring": len(self.problems() + self.warnings())}

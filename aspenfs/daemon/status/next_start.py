@@ -1,0 +1,132 @@
+"""Warns of whatever would fail at this node's next start or boot, while there is time to fix it.
+
+The secrets check their unseal file themselves (`access/service/keyholder/auto_unseal.py`).
+"""
+
+import glob
+import os
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.bucket import logins
+from aspenfs.chunks.bucket.port import BucketAddress
+from aspenfs.cluster.peers import addresses, settings
+from aspenfs.daemon import last_mount, start_files
+from aspenfs.daemon.mount_options import MountOptions, given_options
+from aspenfs.host.listeners import is_own_address
+from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
+from aspenfs.host.periodic import repeat
+from aspenfs.web.certificate import ReloadingCertificate
+
+LOOK_S: Final = 30.0
+_SOON_S: Final = 3.0  # until the first look, and until the one that confirms a finding
+
+_Finding = tuple[str, str]  # cause and advice
+
+
+class NextStart:
+    """`stores` returns the cluster's object stores. `root` is where /etc and /run are."""
+
+    def __init__(
+        self, options: MountOptions, stores: Callable[[], Sequence[BucketAddress]], root: Path = Path("/")
+    ) -> None:
+        self._options, self._state, self._stores, self._root = options, Path(options.state_dir), stores, root
+        self._last: list[_Finding] = []
+        self._confirmed: list[_Finding] = []
+
+    async def run(self) -> None:
+        await repeat(_SOON_S, self.look)
+
+    async def look(self) -> float:
+        """Returns the seconds until the next look. A finding counts when two looks in a row have it, since a
+        renewal replaces one file after the other.
+        """
+        checks = self._of_state(), self._of_listeners(), self._of_stores(self._stores()), self._of_boot()
+        found = await trio.to_thread.run_sync(
+            lambda: [one for check in checks for one in check], abandon_on_cancel=True
+        )
+        self._last, self._confirmed = found, [one for one in found if one in self._last]
+        return LOOK_S if found == self._confirmed else _SOON_S
+
+    def warnings(self) -> list[_Finding]:
+        return [(f"at the next start, {cause}", advice) for cause, advice in self._confirmed]
+
+    def figures(self) -> dict[str, int]:
+        return {"next_start_failures": len(self._confirmed)}
+
+    def _of_state(self) -> Iterator[_Finding]:
+        if cause := start_files.obstacle(self._state):
+            yield f"the node would not mount: {cause}", "take a backup now, and put that file back"
+        elif self._state.stat().st_mode & 0o022:
+            yield (
+                "the node would not mount: others may change its state directory",
+                f"chmod 700 {self._state}",
+            )
+        last = last_mount.find(StateDirectory(self._state))
+        if {*self._options.words} - {*(last.options if last else ())}:
+            yield "the options would be lost: mount.json lacks them", "check its disk; then `aspen restart`"
+
+    def _of_listeners(self) -> Iterator[_Finding]:
+        wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd")}
+        with suppress(errors.Corrupt, OSError):  # `_of_state` reports it
+            wanted["listen"] = wanted["listen"] or ((own := settings.read(self._state)) and own.listen)
+        for name, where in wanted.items():
+            if where and (host := addresses.parse(where, listen=True).host) and not is_own_address(host):
+                yield f"{name} would fail: this host lacks the address {host}", f"change the option {name}="
+        for name, files in self._options.tls_files.items():
+            try:
+                if ReloadingCertificate(*files).validity.end_s <= time.time():
+                    yield f"{name} would fail: the certificate in {files[0]} has expired", "renew it"
+            except errors.InvalidArgument as error:
+                yield f"{name} would fail: {error}", "put a valid certificate and its key there"
+
+    def _of_stores(self, stores: Sequence[BucketAddress]) -> Iterator[_Finding]:
+        has_shell_keys = "AWS_ACCESS_KEY_ID" in os.environ and not self._options.foreground
+        for address in stores:
+            try:
+                login = logins.find(self._state, address)
+            except errors.BucketRefused as error:
+                causes = [str(error)]
+            else:
+                files = [path for name, path in login.items() if name.endswith(("_FILE", "_BUNDLE"))]
+                causes = [f"{path} is missing" for path in files if not os.path.exists(path)]
+                if has_shell_keys and not logins.has_credentials(login):
+                    causes.append("its keys are only in the daemon's environment")
+            for cause in causes:
+                yield f"the login at the object store may fail: {cause}", "run `aspen chunks login`"
+
+    def _of_boot(self) -> Iterator[_Finding]:
+        etc, unit = self._root / "etc", self._options.unit
+        if not (self._root / "run/systemd/system").exists():
+            return
+        if unit is not None:
+            if not any(etc.glob(f"systemd/system/*/{glob.escape(unit)}")):
+                yield f"a boot may not mount the node: {unit} is not enabled", f"systemctl enable '{unit}'"
+            file = etc / "aspenfs" / f"{unit.partition('@')[2].removesuffix('.service')}.conf"
+            try:
+                given_options(text.strip("\"' ") for text in _matches(file, "ASPEN_OPTIONS=(.*)")[-1:])
+            except errors.InvalidArgument as error:
+                yield f"the node would not mount: {error}", f"correct {file}"
+        elif self._state == ROOT_STATE_DIR and not self._options.foreground:  # the host's node, not a trial
+            has_unit = any(etc.glob("systemd/system/*/aspenfs@*.service")) or any(
+                _matches(file, r"Type=(fuse\.)?aspen") for file in etc.glob("systemd/system/*/*.mount")
+            )
+            if not has_unit and not _matches(etc / "fstab", r"[^#\s]\S*\s+\S+\s+(fuse\.)?aspen\s"):
+                yield (
+                    "a boot would not mount the node: it has no unit and no line in fstab",
+                    "run `aspen setup`",
+                )
+
+
+def _matches(file: Path, pattern: str) -> list[str]:
+    """Returns the pattern's group for each line that begins with it; nothing for an unreadable file."""
+    with suppress(OSError):
+        return re.findall(rf"(?m)^\s*{pattern}", file.read_text(errors="replace"))
+    return []

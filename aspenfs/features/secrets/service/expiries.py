@@ -1,0 +1,104 @@
+"""Warns of long-lived tokens and of CAs that are about to expire.
+
+A token from a login is left out, since its holder logs in again. Every user can read the status and the
+metrics, so only the log gets names.
+"""
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.tokens import personal_tokens
+from aspenfs.features.secrets.core.pki.authority import expiry_s
+from aspenfs.features.secrets.core.pki.engine import PkiEngine
+from aspenfs.features.secrets.service.renewer import CertificateRenewer
+from aspenfs.host.periodic import repeat
+from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.validity import NOTICE_S_MAX, ValidityPeriod
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 60.0
+LIFETIME_S_MIN: Final = 7 * 86_400  # a shorter token is meant to expire
+_ADVICE: Final = {
+    "tokens": "renew or replace those that are in use, and revoke the others",
+    "issuers": "give each of these PKI engines a new default issuer",
+}
+
+
+class ExpiryMonitor:
+    """The feature's `Monitor`. It runs the `renewer` too, and includes what that reports."""
+
+    def __init__(self, core: AccessCore, renewer: CertificateRenewer) -> None:
+        self._core, self._renewer = core, renewer
+        self._ending: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
+        self._ignored: set[str] = set()  # IDs of tokens that need not be decrypted again
+        self._logged: set[tuple[str, float]] = set()
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._renewer.run)
+            await repeat(LOOK_S, self.look)
+
+    async def look(self) -> None:
+        now_s = self._core.clock.time_ns() / 1e9
+        found: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
+        # The status reports the first three. NotFound: an engine was removed meanwhile.
+        with suppress(errors.Sealed, errors.Corrupt, errors.Diverged, errors.NotFound):
+            if self._core.seal.is_open:
+                found = {"tokens": await self._tokens(now_s), "issuers": await self._issuers()}
+        logged, self._logged = self._logged, set()
+        for kind, periods in found.items():
+            self._ending[kind] = {name: one for name, one in periods.items() if one.is_ending(now_s)}
+            for name, one in self._ending[kind].items():
+                self._logged.add(line := (name, now_s // 86_400))  # daily, since the log is rotated
+                if line not in logged:
+                    log.info("expiry: %s %s", name, one.describe(now_s))
+
+    async def _tokens(self, now_s: float) -> dict[str, ValidityPeriod]:
+        rows, found, ignored = self._core.opened().tokens.rows, {}, set()
+        for id_ in rows.expiring(int(now_s + NOTICE_S_MAX)):
+            await trio.lowlevel.checkpoint()
+            if id_ not in self._ignored and (stored := await rows.valid(id_)):
+                token = stored.token
+                is_issued = token.path.startswith(("auth/token/create", personal_tokens.PATH))
+                if is_issued and max(token.ttl_s, token.period_s) >= LIFETIME_S_MIN:
+                    name = f"the token {token.display_name!r} with the accessor {token.accessor}"
+                    end_s = token.expires_ns / 1e9
+                    found[name] = ValidityPeriod(end_s - max(token.ttl_s, token.period_s), end_s)
+                    continue
+            ignored.add(id_)
+        self._ignored = ignored
+        return found
+
+    async def _issuers(self) -> dict[str, ValidityPeriod]:
+        mounts, found = self._core.opened().mounts, {}
+        for mount in list((await mounts.table()).values()):
+            if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine):
+                authority = await engine.mount.authority()
+                if issuer := authority.state.issuers.get(authority.state.default_issuer):
+                    certificate = authority.certificate(issuer)
+                    start_s = certificate.not_valid_before_utc.timestamp()
+                    found[f"the default issuer of {mount.path!r}"] = ValidityPeriod(
+                        start_s, expiry_s(certificate)
+                    )
+        return found
+
+    def warnings(self) -> Sequence[ClusterProblem]:
+        found, now_s = [*self._renewer.warnings()], self._core.clock.time_ns() / 1e9
+        for kind, periods in self._ending.items():
+            if first := min(periods.values(), key=lambda one: one.end_s, default=None):
+                cause = f"{kind} are about to expire ({len(periods)}): the first {first.describe(now_s)}"
+                found.append(ClusterProblem(cause, f"`grep expiry: daemon.log` names them; {_ADVICE[kind]}"))
+        return found
+
+    def series(self) -> dict[str, float]:
+        return {
+            **self._renewer.series(),
+            **{f"{kind}_expiring": len(some) for kind, some in self._ending.items()},
+        }

@@ -1,0 +1,107 @@
+"""`aspen backup schedule`, against a daemon that sends a real backup."""
+
+import json
+import subprocess
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+
+from aspenfs.backup import schedule
+from aspenfs.cli import backup
+from aspenfs.cli.aspen import aspen
+from aspenfs.host import identity
+from tests.support.backup.backed_up import a_backup
+from tests.support.control.controlled import Daemon, short_directory
+
+OLD = "demo-00000000-n1-2020010{}T030000Z.aspen.zst.age"
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    return a_backup(tmp_path_factory.mktemp("node"))
+
+
+class Host:
+    def __init__(self, state, base, data):
+        self.state, self.key, self.folder, self.data, self.reported = (
+            state,
+            base / "key",
+            base / "b",
+            data,
+            [],
+        )
+        identity.write(state, identity.NodeIdentity(bytes(16), "demo", 1))
+        subprocess.run(["age-keygen", "-o", self.key], check=True, capture_output=True)
+        subprocess.run(["age-keygen", "-y", "-o", state / "backup-recipients", self.key], check=True)
+
+    async def send(self, call):
+        for at in range(0, len(self.data), 100_000):
+            await call.item({"data": self.data[at : at + 100_000], "rows_total": 50, "blobs_total": 4})
+
+    async def done(self, call):
+        self.reported.append(call.params["created_ns"])
+
+    def __call__(self, line, code=0):
+        done = CliRunner().invoke(aspen, f"--state-dir {self.state} backup schedule {line}")
+        assert done.exit_code == code, (done.output, done.exception)
+        return done.output
+
+    def names(self):
+        return {file.name for file in self.folder.iterdir()}
+
+
+@pytest.fixture
+def host(tmp_path, whole):
+    """It keeps two backups, and has one of the day 1."""
+    with short_directory() as state:
+        host = Host(state, tmp_path, whole)
+        with Daemon(state / "ctl.sock", extra={"backup": host.send, "backup.done": host.done}):
+            (first,) = json.loads(host(f"{host.folder} --no-timer --keep 2 --json"))["backups"]
+            Path(first).rename(host.folder / OLD.format(1))
+            yield host
+
+
+def test_age_opens_the_first_backup_and_a_repetition_changes_only_what_it_names(host, whole):
+    line = f"age -d -i {host.key} {host.folder}/* | zstd -d"
+    assert subprocess.check_output(line, shell=True) == whole
+    shown = json.loads(host(f"{host.folder} --at 4:30 --json"))["schedule"]
+    assert (shown["keep"], shown["at"], len(host.reported)) == (2, "04:30", 1)
+    assert "no backups are scheduled" in host("--off")
+    assert host.names() == {OLD.format(1)}
+
+
+def test_a_run_prunes_only_its_own_oldest_backups_and_leftovers(host):
+    oldest = OLD.format(0)
+    foreign = {"manual.aspen", f"{oldest}.kept", oldest.replace("n1", "n2"), oldest.replace("-00", "-ff")}
+    for name in (*foreign, OLD.format(2), f"..{oldest}.unverified.x.partial"):
+        (host.folder / name).touch()
+    newest = Path(json.loads(host("--run --json"))["backups"][-1]).name
+    assert host.names() == {*foreign, OLD.format(2), newest}
+
+
+def test_a_backup_that_the_disk_has_damaged_replaces_nothing(host):
+    def damage(folder):
+        with next(folder.glob(".*.unverified")).open("r+b") as file:
+            file.seek(-40, 2)
+            file.write(bytes(20))
+
+    host("--keep 1")
+    with patch.object(backup, "sync_directory", damage):
+        host("--run", 1)
+    assert (host.names(), len(host.reported)) == ({OLD.format(1)}, 1)
+    assert "damaged" in schedule.read(host.state).failure
+    host("--run")
+    assert not schedule.read(host.state).failure
+
+
+def test_what_cannot_work_is_refused_and_the_schedule_stays(host):
+    before = schedule.read(host.state)
+    assert "would be lost with the cluster" in host(f"{host.state}/b", 1)
+    assert "time of day" in host("--at 24:00", 2)
+    (host.state / "backup-recipients").unlink()
+    assert "no key to encrypt for" in host(f"{host.folder}2", 1)
+    assert schedule.read(host.state) == before
+    schedule.write(host.state, before._replace(disk=str(host.folder)))
+    assert "no longer on the disk" in host("--run", 1)
