@@ -46,8 +46,21 @@ async def vet(bucket: Bucket, cluster_id: bytes = b"") -> OwnerMarker | None:
         _check_owner(bucket, marker, cluster_id)
     elif names:
         raise errors.BucketRefused(f"{bucket.url} is not empty: it has {min(names)!r}; {_ANOTHER}")
+    else:
+        await _try_paging(bucket)
     await try_writing(bucket)
     return marker
+
+
+async def _try_paging(bucket: Bucket) -> None:
+    """Refuses a store on which the sweep of orphaned objects would fail later."""
+    try:
+        await bucket.list(after=PROBE)
+    except errors.BucketRefused as error:
+        raise errors.BucketRefused(
+            f"{str(error).partition(';')[0]} to continue a listing with StartAfter; "
+            "use a general purpose bucket, not a directory bucket (S3 Express)"
+        ) from None
 
 
 async def try_writing(bucket: Bucket) -> None:

@@ -43,7 +43,8 @@ _LOOK_AT_PROXY_VARIABLES: Final = "check the proxy, or run `aspen chunks login` 
 _FULL: Final = re.compile("Quota|StorageFull|Insufficient(Storage|Capacity)")
 _PASSING: Final = {"SlowDown", "RequestTimeout", "OperationAborted", "ConditionalRequestConflict",
                    "BadDigest", "IncompleteBody", "Throttling", "ThrottlingException", "RequestLimitExceeded",
-                   "TooManyRequests", "InternalError", "ServiceUnavailable"}  # fmt: skip
+                   "TooManyRequests", "InternalError", "ServiceUnavailable",
+                   "KMS.ThrottlingException"}  # fmt: skip
 _EXPIRED: Final = {"ExpiredToken", "TokenRefreshRequired"}
 _PASSING_IN_STS: Final = {"IDPCommunicationError", "ExpiredTokenException"}  # a token's file is renewed
 _SUPPLIER_FAILURES: Final = (
@@ -62,6 +63,7 @@ _ADVICE: Final = {
     "ExpiredToken": _LOG_IN_AGAIN,
     "InvalidToken": _LOG_IN_AGAIN,
     "InvalidObjectState": "restore the archived objects, and exempt this prefix from lifecycle rules",
+    "KMS": "check that the bucket's KMS key exists and is enabled, and that these credentials may use it",
 }
 
 
@@ -125,7 +127,7 @@ class S3Requests:
         if self._client.meta.config.request_checksum_calculation == "when_required":
             more = {"ContentMD5": _base64(_md5(data))}
         else:
-            more = {"ChecksumCRC32": crc32}
+            more = {"ChecksumCRC32": crc32, "ChecksumAlgorithm": "CRC32"}  # Object Lock needs both
         if exclusive:
             more["IfNoneMatch"] = "*"
         expected = (400, 412, 501) if exclusive else (400, 501)
@@ -201,7 +203,7 @@ class S3Requests:
         last = "" if length is None else offset + length - 1
         more = {"Range": f"bytes={offset}-{last}"} if offset or length else {}
         with self._translated(name, (404, 416)):
-            answer = self._client.get_object(**self._object(name), **more)
+            answer = self._get_object(name, more)
             with answer["Body"]:
                 most, size = length or BUCKET_ANSWER_BYTES_MAX, answer.get("ContentLength")
                 if "ContentRange" in answer:
@@ -216,6 +218,18 @@ class S3Requests:
                         "check that the store and its proxies support range requests",
                     )
                 yield answer["Body"], size
+
+    def _get_object(self, name: str, more: Mapping[str, str]) -> Any:
+        """Sends a GET. Some stores deny access to an absent object if the credentials may only list a prefix,
+        as Ceph did until 2026. So after a denial the listing decides whether to raise NotFound.
+        """
+        try:
+            return self._client.get_object(**self._object(name), **more)
+        except boto.ClientError as error:
+            is_denied = _status_and_code(error.response) == (403, "AccessDenied")
+            if is_denied and not any(one.name == name for one in self.list(name, "", lambda: None)):
+                raise errors.NotFound(f"{self._address.url}/{name} does not exist") from None
+            raise
 
     def delete(self, name: str) -> None:
         with self._translated(name, (404,)):
@@ -281,10 +295,11 @@ class S3Requests:
                 f"{self._address} answers {answer}; {advice}",
                 retry_after_s(headers.get("retry-after", ""), time.time()),
             )
-        if status in expected and status in (400, 501) and code not in _ADVICE:  # perhaps for a header
+        kind = code.partition(".")[0]  # as in KMS.DisabledException
+        if status in expected and status in (400, 501) and kind not in _ADVICE:  # perhaps for a header
             return errors.NotSupported(f"{self._address} refuses ({answer})")
         otherwise = _LOG_IN_AGAIN if status in (401, 403) else "check AWS_ENDPOINT_URL and AWS_REGION"
-        return errors.BucketRefused(f"{self._address} refuses ({answer}); {_ADVICE.get(code, otherwise)}")
+        return errors.BucketRefused(f"{self._address} refuses ({answer}); {_ADVICE.get(kind, otherwise)}")
 
     @contextmanager
     def _supplied(self) -> Iterator[None]:
@@ -344,7 +359,7 @@ class S3Requests:
 
 def _status_and_code(response: Mapping[str, Any]) -> tuple[int, str]:
     """Returns the HTTP status and the AWS error code. The code is "" if the body is no AWS error document."""
-    code = re.sub("[^A-Za-z]", "", str(response.get("Error", {}).get("Code") or ""))[:64]
+    code = re.sub("[^A-Za-z.]", "", str(response.get("Error", {}).get("Code") or ""))[:64]
     return response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0), code
 
 

@@ -145,6 +145,37 @@ def test_a_store_without_conditional_writes_is_claimed(proxy: Proxy, refusal: tu
             trio.run(bucket.put, "z", DATA)
 
 
+def test_a_store_that_denies_access_to_absent_objects_is_claimed(proxy: Proxy) -> None:
+    denied = error(403, "AccessDenied")
+    proxy.always = lambda one: denied(one) if (answer := one.forward()).status == 404 else answer
+    with closing(S3Bucket(BucketAddress(BUCKET, "ceph", proxy.endpoint), lambda: LOGIN)) as bucket:
+        assert trio.run(ownership.claim, bucket, NodeIdentity(b"1" * 16, "demo", 1), SystemEntropy())
+        with pytest.raises(errors.NotFound):
+            trio.run(bucket.get, ownership.MARKER[:-1], 5, 5)
+        for proxy.always in (denied, lambda one: (healthy if "list-type" in one.path else denied)(one)):
+            with pytest.raises(errors.BucketRefused, match="AccessDenied"):
+                trio.run(bucket.get, ownership.MARKER)
+
+
+def test_a_store_that_cannot_continue_a_listing_is_refused_at_once(proxy: Proxy) -> None:
+    proxy.always = lambda one: (error(501, "NotImplemented") if "start-after" in one.path else healthy)(one)
+    with (
+        closing(S3Bucket(BucketAddress(BUCKET, "express", proxy.endpoint), lambda: LOGIN)) as bucket,
+        pytest.raises(errors.BucketRefused, match=r"501.*directory bucket"),
+    ):
+        trio.run(ownership.vet, bucket)
+
+
+def test_uploads_suit_buckets_with_object_lock_or_a_kms_key(proxy: Proxy) -> None:
+    with opened(proxy) as bucket:
+        proxy.once.append(error(400, "KMS.ThrottlingException"))
+        trio.run(bucket.put, "z", DATA)
+        assert proxy.requests[0].headers["x-amz-sdk-checksum-algorithm"] == "CRC32"
+        proxy.always = error(400, "KMS.DisabledException")
+        with pytest.raises(errors.BucketRefused, match=r"KMS\.DisabledException.*KMS key"):
+            trio.run(bucket.put, "z", DATA)
+
+
 def succeeds(call: Callable[..., Awaitable[object]], *arguments: object) -> bool:
     """With a short patience, a busy machine may fail a call. So tests ask whether it ever succeeds."""
     with suppress(errors.BucketUnavailable):
