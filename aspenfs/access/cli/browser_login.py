@@ -75,6 +75,9 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
             listener.handle_request()
     if "code" not in query:
         cause = query.get("error_description") or query.get("error", "it has sent no code")
-        raise Failure(f"the provider refuses the login: {escape_bytes(cause.encode())}")
+        advice = (
+            "remove that scope from the role's oidc_scopes" if query.get("error") == "invalid_scope" else ""
+        )
+        raise Failure(f"the provider refuses the login: {escape_bytes(cause.encode())}", advice=advice)
     answer = {"state": listener.state, "code": query["code"], "client_nonce": nonce}
     return send("read", f"auth/{mount}/oidc/callback", answer)

@@ -77,6 +77,10 @@ class PageLogins:
             raise errors.AccessDenied(
                 "this sign-in was not begun in this browser, or took too long: try again"
             )
+        if visit.query.get("error") == "invalid_scope":  # a link's own text is never shown
+            raise errors.AccessDenied(
+                "the provider refuses a scope: an administrator must correct the role's oidc_scopes"
+            )
         if "code" not in visit.query:
             raise errors.AccessDenied("the provider has not signed you in")
         data = {"state": visit.query.get("state", ""), "code": visit.query["code"], "client_nonce": nonce}

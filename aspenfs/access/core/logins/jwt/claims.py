@@ -13,11 +13,12 @@ from aspenfs.access.core.request import JSON
 
 SKEW_S: Final = 60  # the default leeways, as in Vault
 LIFE_S: Final = 150
+_OTHER_SPELLING: Final = {"https://accounts.google.com": "accounts.google.com"}  # Google issues both
 
 
 def check_token(role: JwtRole, claims: JSON, issuer: str, now_s: float) -> None:
     """Checks the registered claims (RFC 7519 §4.1). An empty `issuer` stands for any."""
-    if issuer and claims.get("iss") != issuer:
+    if issuer and claims.get("iss") not in (issuer, _OTHER_SPELLING.get(issuer, issuer)):
         raise LoginRefusal("the token is of another issuer")
     _check_times(role, claims, now_s)
     if role.bound_subject and claims.get("sub") != role.bound_subject:
@@ -91,6 +92,12 @@ def groups_of(role: JwtRole, claims: JSON) -> Sequence[str]:
 def _groups(role: JwtRole, claims: JSON) -> Sequence[str]:
     groups = as_list(_find(claims, role.groups_claim)) if role.groups_claim else []
     if not all(isinstance(group, str) for group in groups):
+        # OpenID Connect Core §5.6.2. Entra ID refers to Microsoft Graph, for which a node has no token.
+        if _find(claims, f"/_claim_names/{role.groups_claim.removeprefix('/')}") or claims.get("hasgroups"):
+            raise LoginRefusal(
+                f"the provider has left out the groups claim {role.groups_claim}, as Entra ID does beyond "
+                "200 groups; let it send only the groups that are assigned to the application"
+            )
         raise LoginRefusal(f"the groups claim {role.groups_claim} is missing, or is no list of texts")
     return groups_of(role, claims)
 

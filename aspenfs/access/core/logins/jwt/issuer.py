@@ -114,7 +114,10 @@ class Issuer:
         document = json_of(place, await self.fetch(place, ca_pem=self.config.oidc_discovery_ca_pem))
         if document.get("issuer") != url:
             named = ascii(document.get("issuer"))[:200]
-            raise errors.Unavailable(f"{place} names the issuer {named}, which must be oidc_discovery_url")
+            raise errors.Unavailable(
+                f"{place} names the issuer {named}, which must be oidc_discovery_url; if the nodes cannot "
+                "reach that name, as with Kubernetes, set jwks_url and bound_issuer instead"
+            )
 
         def endpoint(name: str) -> str:
             # Kubernetes has no endpoints for people, and some clusters fill in a URN.
