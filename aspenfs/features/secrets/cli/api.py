@@ -165,10 +165,9 @@ def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
     except Failure as failure:
         if _NAMES_A_SECRET not in failure.message:
             raise
-        from aspenfs.features.secrets.cli.kv import ls
-
-        click.get_current_context().forward(ls)
-        return
+        mount = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}")["data"]["path"]
+        listed = f"{mount}metadata/{path.strip('/')[len(mount) :]}"
+        keys = ask(settings, "list", listed, missing=f"there are no secrets below {path}")["data"]["keys"]
     if as_json:
         print_json(keys)
     else:
