@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import click
 
 import aspenfs
+from aspenfs.cli import updatedb
 from aspenfs.cli.completion import completion_script
 from aspenfs.cli.manual_page import manual_page
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
@@ -38,11 +39,13 @@ LINKS: Final = {
 UNIT: Final = "usr/local/lib/systemd/system/aspenfs@.service"
 GENERATOR: Final = "usr/local/lib/systemd/system-generators/aspenfs-generator"
 ALERTS: Final = "usr/local/share/aspenfs/alerts.yml"
+NEEDRESTART: Final = "etc/needrestart/conf.d/aspenfs-local.conf"
 PACKAGED: Final = "usr/lib/aspenfs/packaged"  # exists while the Debian package is installed
 CONFIGURATION: Final = "etc/aspenfs"  # for hooks.toml, and INSTANCE.conf of the unit
 
 
 _DEBIAN_PLACES: Final = {
+    NEEDRESTART: "etc/needrestart/conf.d/aspenfs.conf",  # with the same name, dpkg would ask which to keep
     "usr/local/lib/systemd/": "lib/systemd/",
     "usr/local/share/zsh/site-functions/": "usr/share/zsh/vendor-completions/",
     "usr/local/": "usr/",
@@ -74,6 +77,7 @@ def copies() -> list[InstalledFile]:
         InstalledFile(UNIT, unit),
         InstalledFile(GENERATOR, generator, mode=0o755),
         InstalledFile(ALERTS, alerts),
+        InstalledFile(NEEDRESTART, (SYSTEM_FILES / "needrestart.conf").read_text(encoding="utf-8")),
         InstalledFile(f"{share}/bash-completion/completions/aspen", completion_script("bash")),
         InstalledFile(f"{share}/zsh/site-functions/_aspen", completion_script("zsh")),
         InstalledFile(f"{share}/fish/vendor_completions.d/aspen.fish", completion_script("fish")),
@@ -89,11 +93,13 @@ Examples:
   aspen install-system --root ./image      for an image or a package of a distribution
 
 \b
-It makes these links and files, and changes none that are not its own, or were edited:
+It makes these links and files, and replaces none that are not its own, or were edited:
 {"".join(f"  /{path}{chr(10)}" for path in LINKS)}\
   /{CONFIGURATION}, an empty directory
+  /{NEEDRESTART}, so that needrestart leaves the mounts alone
   and in /usr/local: the manual pages aspen(1) and mount.aspen(8), the unit aspenfs@.service with
   its generator, alert rules for Prometheus, and completion for bash, zsh, fish
+It also adds fuse.aspen to PRUNEFS in /{updatedb.CONFIGURATION}, if that file exists.
 
 The Debian package brings all this itself. Where it is installed, this command only removes what an
 earlier run has left in /usr/local, which would hide the package's files.
@@ -181,6 +187,7 @@ def _install(root: Path) -> None:
     strangers = [_link(root / place, installed.program(name)) for place, name in LINKS.items()]
     strangers += [_write(root / copy.path, copy) for copy in copies()]
     (root / CONFIGURATION).mkdir(mode=0o755, parents=True, exist_ok=True)
+    updatedb.exclude_mounts(root)
     if left := [str(path) for path in strangers if path]:
         raise Failure(
             f"not made, since something else has that name: {', '.join(left)}",
@@ -289,6 +296,7 @@ def _remove(root: Path) -> None:
                 _unlink(path)
             else:
                 click.echo(f"left {path}: it was edited, or is not of this command")
+    updatedb.exclude_mounts(root, undo=True)
     with suppress(OSError):  # it stays unless it is empty
         (root / CONFIGURATION).rmdir()
 

@@ -33,6 +33,8 @@ def manual_page() -> str:
         *_paragraphs(EXIT_CODES_HELP),
         ".SH SEE ALSO",
         ".BR mount.aspen (8)",
+        ".PP",
+        "The manual is in docs/ of the source, or with the Debian package in /usr/share/doc/aspenfs/docs.",
     ]
     return "\n".join(lines) + "\n"
 

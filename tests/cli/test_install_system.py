@@ -151,3 +151,15 @@ def test_the_package_takes_over_from_an_earlier_run(tmp_path: Path, monkeypatch:
     assert {path for path in files(tmp_path) if path.startswith("usr/local")} == {PAGE, ALERTS}
     assert (tmp_path / "sbin/mount.aspen").is_symlink()
     assert enabled.readlink() == Path("/lib/systemd/system/aspenfs@.service")
+
+
+@pytest.mark.parametrize("line", ['PRUNEFS="nfs  proc{}"', ' PRUNEFS = "nfs{}" # ours'])
+def test_updatedb_skips_the_mounts_until_the_removal(tmp_path: Path, line: str) -> None:
+    text, file = f'# PRUNEFS="fuse.aspen"\n{line}\nPRUNEPATHS="/tmp"\n', tmp_path / "etc/updatedb.conf"
+    file.parent.mkdir()
+    file.write_text(text.format(""))
+    for _ in range(2):
+        install(tmp_path)
+        assert file.read_text() == text.format(" fuse.aspen")
+    install(tmp_path, "--remove")
+    assert file.read_text() == text.format("")

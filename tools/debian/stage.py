@@ -1,4 +1,4 @@
-"""`stage.py ROOT` writes the package's links, system files and copyright file below ROOT.
+"""`stage.py ROOT` writes the package's links, system files, manual and copyright file below ROOT.
 
 tools/package runs it with the Python environment that it has built, so it describes that environment.
 """
@@ -52,6 +52,12 @@ def write_system_files(root: Path) -> None:
     (root / CONFIGURATION).mkdir(parents=True)
 
 
+def write_manual(root: Path) -> None:
+    """Keeps the paths of the checkout, which links and error messages name."""
+    for page in (*CHECKOUT.glob("*.md"), *CHECKOUT.glob("docs/**/*.*")):
+        write(root / "usr/share/doc/aspenfs" / page.relative_to(CHECKOUT), page.read_bytes())
+
+
 def licences(library: metadata.Distribution) -> Iterator[str]:
     """Yields the paragraphs about one library. Exits if it comes without the text of its licence."""
     name, files = f"{library.name} {library.version}", sorted(library.files or ())
@@ -87,4 +93,5 @@ def write_copyright(root: Path) -> None:
 
 if __name__ == "__main__":
     write_system_files(Path(sys.argv[1]))
+    write_manual(Path(sys.argv[1]))
     write_copyright(Path(sys.argv[1]))
