@@ -21,7 +21,8 @@ class TapBuildHook(BuildHookInterface):  # type: ignore[type-arg]
         if found.returncode:
             raise RuntimeError(
                 f"aspenfs needs the headers of libfuse ({LIBFUSE}): {found.stderr.strip()}\n"
-                "next step: on Debian 12 or newer, apt-get install gcc pkg-config libfuse3-dev"
+                "next step: on Debian 12 or newer, apt-get install gcc pkg-config libfuse3-dev; "
+                "on a system with an older libfuse, tools/up --conda"
             )
         compiler = shlex.split(os.environ.get("CC", "cc"))
         flags = ["-std=gnu11", "-O2", "-Wall", "-Wextra", "-fPIC", "-shared"]

@@ -2,6 +2,10 @@
 # Sourced by them after TOOL and ROOT are set; bash.
 
 VENV=$ROOT/.venv
+LIBFUSE_MIN=3.13 # as in tools/build_tap.py
+CONDA=$ROOT/.conda
+CONDA_RUN=(python=3.12 libfuse3=3.17)
+CONDA_ADVICE="tools/up --conda takes Python and libfuse from conda-forge; docs/install.md lists the systems that work"
 DEBIAN_RUN=(
     # package       command that succeeds when it is there
     "fuse3          command -v fusermount3"
@@ -9,7 +13,7 @@ DEBIAN_RUN=(
     "pkg-config     command -v pkg-config"
     "gcc            command -v gcc"
     "libc6-dev      test -e /usr/include/stdio.h"
-    "libfuse3-dev   pkg-config --exists fuse3"
+    "libfuse3-dev   has_libfuse_headers"
     "attr           command -v getfattr" # for the session in docs/getting-started.md
 )
 DEBIAN_DEV=(
@@ -75,7 +79,7 @@ install_debian() {
     command -v apt-get >/dev/null ||
         die "missing here, and there is no apt-get: $*" "install what your system calls these, then run $TOOL again"
     say "installing Debian packages: $*"
-    quietly as_root apt-get update || die "apt-get update failed" "mend the package sources (see above), then run $TOOL again"
+    quietly as_root apt-get update || die "apt-get update failed" "fix the package sources (see above), then run $TOOL again"
     quietly as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "$@" ||
         die "apt-get cannot install: $*" "see above; install them by hand, then run $TOOL again"
 }
@@ -88,6 +92,36 @@ install_missing() {
         eval "$probe" >/dev/null 2>&1 || missing+=("$package")
     done
     if [ ${#missing[@]} -gt 0 ]; then install_debian "${missing[@]}"; fi
+}
+
+has_libfuse_headers() { [ -e "${PKG_CONFIG_PATH:-}/fuse3.pc" ] || pkg-config --exists fuse3; }
+
+# Exits if the libfuse that the system has, or would install, is too old.
+need_libfuse() {
+    local found
+    found=$({
+        pkg-config --modversion fuse3 || fusermount3 -V || LC_ALL=C apt-cache policy libfuse3-dev | grep Candidate
+    } 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | sed -n 1p) || return 0
+    printf '%s\n' "$LIBFUSE_MIN" "$found" | sort -CV ||
+        die "this system has libfuse $found, and aspenfs needs $LIBFUSE_MIN or newer" "$CONDA_ADVICE"
+}
+
+# Installs conda-forge's Python and libfuse into $CONDA. From then on, set_up builds with them.
+install_conda() {
+    local bundle
+    if [ -e "$CONDA/complete" ]; then return; fi
+    command -v micromamba >/dev/null ||
+        die "micromamba is not on the PATH" "install it (https://mamba.readthedocs.io), then run $TOOL --conda again"
+    say "installing conda-forge's ${CONDA_RUN[*]} into .conda"
+    rm -rf "$CONDA"
+    quietly micromamba create --yes --prefix "$CONDA" --override-channels --channel conda-forge "${CONDA_RUN[@]}" ||
+        die "micromamba could not install: ${CONDA_RUN[*]}" "see above; is conda-forge reachable?"
+    rm -f "$CONDA"/{bin,sbin}/fusermount3 # libfuse then runs the system's, which is set-user-ID
+    for bundle in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt; do
+        if [ -e "$bundle" ]; then ln -sf "$bundle" "$CONDA/ssl/cert.pem"; fi # the CAs that the host trusts
+    done
+    rm -rf "$VENV" # it has another Python
+    touch "$CONDA/complete"
 }
 
 # A Python that can make an environment and compile extensions: $PYTHON, else the first of the usual names. The system's
@@ -159,7 +193,14 @@ fill_environment() {
 # set_up run|dev: everything that is missing, and nothing twice.
 set_up() {
     local part=$1 python filling
+    if [ -e "$CONDA/complete" ]; then
+        # pip's cache may hold a pyfuse3 that was compiled against the system's libfuse.
+        local -x PYTHON=$CONDA/bin/python PKG_CONFIG_PATH=$CONDA/lib/pkgconfig LD_RUN_PATH=$CONDA/lib PIP_NO_CACHE_DIR=1
+    else
+        need_libfuse
+    fi
     install_missing "${DEBIAN_RUN[@]}"
+    need_libfuse # the version was unknown if apt had no lists yet
     # The checkout's own directory is the lock, so that two runs do not build one environment.
     exec {setup_lock}<"$ROOT"
     flock "$setup_lock"
@@ -167,7 +208,7 @@ set_up() {
         python=$(find_python) || {
             install_debian python3 python3-venv python3-dev
             python=$(find_python)
-        } || die "no Python 3.11 or newer with venv and headers" "name one: PYTHON=/path/to/python3 $TOOL"
+        } || die "no Python 3.11 or newer with venv and headers" "name one in PYTHON, or: $CONDA_ADVICE"
         say "making the Python environment .venv with $python ($("$python" -V))"
         quietly "$python" -m venv --clear "$VENV" || die "cannot make $VENV" "see above"
     fi
@@ -184,6 +225,7 @@ set_up() {
 }
 
 need_fuse_device() {
+    [ "$(uname -s)" = Linux ] || die "aspenfs runs only on Linux" "docs/install.md lists the systems that work"
     if [ ! -c /dev/fuse ] && command -v modprobe >/dev/null; then as_root modprobe fuse 2>/dev/null || true; fi
     [ -c /dev/fuse ] || die "/dev/fuse is missing: nothing can be mounted here" \
         "load the kernel's module (modprobe fuse); give a container --device /dev/fuse --cap-add SYS_ADMIN${1:+; $1}"
