@@ -5,6 +5,7 @@ Debian with the packages systemd-container and debootstrap. docs/dev/testing.md 
 """
 
 import argparse
+import platform
 import shutil
 import subprocess
 import tempfile
@@ -14,9 +15,11 @@ from pathlib import Path
 
 from tests.support.mount.mounting import BIN, ROOT
 from tests.support.waiting import wait_for
+from tools.stress_runs.chroot import CHECKOUT, put_checkout, run_in
 from tools.stress_runs.container import Container, add_root_arguments, prepare_root
 
 PACKAGES = "systemd,systemd-sysv,dbus,procps,curl,man-db"  # nothing that the package must depend on
+HOUSEKEEPERS = "needrestart plocate"
 UNIT = "aspenfs@mnt-aspen.service"
 BUILDS = "/usr/lib/aspenfs/builds"
 ANNS_STATE = "/home/ann/.local/state/aspenfs"
@@ -54,6 +57,10 @@ class Host:
         if not wait_for(lambda: self.sh(f"{script} && echo yes", check=False).endswith("yes"), PATIENCE_S):
             self.sh(script)
 
+    def open_fuse_device(self) -> None:
+        """Gives the host a device node with Debian's usual mode: this machine's may be closed to users."""
+        self.sh("umount /dev/fuse; rm /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
+
     def current(self) -> str:
         return self.sh("readlink -f /usr/lib/aspenfs/current")
 
@@ -80,7 +87,7 @@ def install(host: Host) -> None:
     assert "apt remove" in host.sh("! aspen install-system --remove")
     host.sh(f"""
         bash -n /usr/share/bash-completion/completions/aspen
-        ls /usr/share/aspenfs/alerts.yml /usr/bin/git-remote-aspen
+        ls /usr/share/aspenfs/alerts.yml /usr/bin/git-remote-aspen /usr/share/doc/aspenfs/docs/README.md
         aspen install-system
         echo kept > /mnt/aspen/files/note
         umount /mnt/aspen
@@ -93,10 +100,43 @@ def install(host: Host) -> None:
     assert host.sh(f"find {BUILDS} -type f -links 1") == "", "Python had to compile something"
 
 
+def housekeeping(host: Host) -> None:
+    """updatedb skips the mount, and needrestart leaves it alone after an update of a library"""
+    host.apt(f"install --no-install-recommends {HOUSEKEEPERS}")
+    search = "updatedb --prune-bind-mounts no -U /mnt {} && locate files/note"  # the root is a bind mount
+    assert host.sh(search.format(""), check=False) == ""
+    assert "/mnt/aspen/files/note" in host.sh(search.format("--prunefs nfs"))
+    invocation = host.box.show(UNIT, "InvocationID")
+    host.sh("cd /usr/lib/*-linux-gnu*; file=$(readlink -f libexpat.so.1); cp $file new; mv new $file")
+    assert UNIT in host.sh("needrestart -l -r a").partition("deferred")[2]
+    assert host.box.show(UNIT, "InvocationID") == invocation
+    host.sh("dpkg --remove needrestart")
+
+
+def moved_state(host: Host) -> None:
+    """after a move to another disk the unit mounts at boot, and commands find its node"""
+    host.sh(f"""
+        systemctl stop {UNIT}
+        cp -a /var/lib/aspenfs /srv/larger
+        echo ASPEN_STATE_DIR=/srv/larger > /etc/aspenfs/mnt-aspen.conf
+    """)
+    host.box.reboot()
+    assert host.build_of("/srv/larger") == host.current()
+    host.sh("aspen backup /root/backup; aspen kv put moved yes; rm -r /var/lib/aspenfs")
+    assert host.sh("runuser -u nobody aspen kv get moved") == "yes"
+    host.sh(f"""
+        systemctl stop {UNIT}
+        mv /srv/larger /var/lib/aspenfs
+        rm /etc/aspenfs/mnt-aspen.conf
+        systemctl start {UNIT}
+    """)
+
+
 def upgrade(host: Host) -> None:
     """an upgrade restarts the mounts of root and of another user, and their programs see no error"""
     host.box.write("/usr/bin/writer", WRITER, 0o755)
-    host.apt("install git")
+    host.open_fuse_device()
+    host.apt("install --no-install-recommends git")
     host.sh("""
         useradd --create-home ann
         runuser -l ann -c 'aspen init own ~/mnt --listen 127.0.0.1:7421'
@@ -152,7 +192,9 @@ def remove(host: Host) -> None:
     assert host.sh("cat /mnt/aspen/files/note") == "kept"
     host.sh(f"systemctl stop {UNIT}")
     host.apt("purge aspenfs")
-    host.sh(f"[ ! -e /usr/lib/aspenfs ]; ls /var/lib/aspenfs/* {ANNS_STATE}/*; ! findmnt /mnt/aspen")
+    host.sh("[ ! -e /usr/lib/aspenfs ]; ls /var/lib/aspenfs/*; ! findmnt /mnt/aspen")
+    host.sh(f"[ ! -d /home/ann ] || ls {ANNS_STATE}/*")
+    assert host.sh("dpkg --verify plocate") == ""
 
 
 def over_checkout(host: Host) -> None:
@@ -174,39 +216,64 @@ def over_checkout(host: Host) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--packages", nargs=2, type=Path, metavar=("OLD", "NEW"), help="in place of building")
+    parser.add_argument(
+        "--release", metavar="CODENAME", help="another Debian than this machine's, such as trixie"
+    )
+    parser.add_argument(
+        "--no-upgrades", action="store_true", help="build one package, and leave out the upgrades"
+    )
     add_root_arguments(parser, "package-root")
 
 
-def build(revision: int, directory: str) -> Path:
-    command = [ROOT / "tools/package", "--revision", str(revision), "--output", directory]
-    return Path(subprocess.check_output(command, text=True).strip())
+def build(revision: int, directory: str, other_root: Path | None) -> Path:
+    """Builds on this machine, or in a copy of `other_root` that is kept with its compiler and libraries."""
+    options = ["--revision", str(revision), *([] if shutil.which("lintian") else ["--uncompressed"])]
+    if other_root is None:
+        command = [ROOT / "tools/package", *options, "--output", directory]
+        return Path(subprocess.check_output(command, text=True).strip())
+    builder = Path(f"{other_root}-builder")
+    if not builder.exists():
+        subprocess.run(["cp", "-aT", other_root, f"{builder}.new"], check=True)
+        Path(f"{builder}.new").rename(builder)
+    put_checkout(builder)
+    package = run_in(builder, f"{CHECKOUT}/tools/package {' '.join(options)}")
+    return Path(shutil.move(builder / package[1:], directory))
 
 
-def download_dependencies(root: Path, package: Path) -> None:
-    """Fills the root's apt cache with what the package depends on and recommends: the host has no network."""
-    (root / "var/cache/apt/archives/partial").mkdir(parents=True, exist_ok=True)
-    apt = ["apt-get", "-qq", f"-oDir={root}", f"-oDir::State::status={root}/var/lib/dpkg/status"]
-    apt += ["-oAPT::Sandbox::User=root", "-oAcquire::GzipIndexes=false", "-oAPT::Install-Recommends=true"]
-    subprocess.run([*apt, "update"], check=True)
-    subprocess.run([*apt, "install", "--download-only", package.resolve()], check=True)
+def take_steps(box: Container, steps: list) -> None:
+    for step in steps:
+        print(f"{step.__name__}: {step.__doc__}", flush=True)
+        began = time.monotonic()
+        step(Host(box))
+        print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    prepare_root(arguments, PACKAGES)
+    is_other = arguments.release not in (None, platform.freedesktop_os_release()["VERSION_CODENAME"])
+    if is_other and arguments.root == arguments.parser.get_default("root"):
+        arguments.root = Path(f"{arguments.root}-{arguments.release}")
+    prepare_root(arguments, PACKAGES, arguments.release)
+    steps = [
+        install,
+        housekeeping,
+        moved_state,
+        *([] if arguments.no_upgrades else [upgrade, failed_restart]),
+        remove,
+    ]
+    if not (is_other or arguments.no_upgrades):  # the checkout's environment needs this machine's Python
+        steps.append(over_checkout)
     with tempfile.TemporaryDirectory(prefix="aspen-package-") as scratch, closing(Container()) as box:
-        old, new = arguments.packages or (build(1, scratch), build(2, scratch))
-        download_dependencies(arguments.root.resolve(), old)
+        packages = arguments.packages or [
+            build(revision, scratch, arguments.root if is_other else None)
+            for revision in ([1] if arguments.no_upgrades else [1, 2])
+        ]
         box.install(arguments.root)
-        shutil.copy(old, box.root / "root/old.deb")
-        shutil.copy(new, box.root / "root/new.deb")
+        for package, name in zip(packages, ("old", "new"), strict=False):
+            shutil.copy(package, box.root / f"root/{name}.deb")
+        download = "apt-get -qq install --download-only"
+        run_in(box.root, f"apt-get -qq update; {download} /root/old.deb git {HOUSEKEEPERS}")
         box.boot()
-        # A device node of its own, with Debian's usual mode: this machine's may be closed to users.
-        box.sh("umount /dev/fuse; rm /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
-        for step in (install, upgrade, failed_restart, remove, over_checkout):
-            print(f"{step.__name__}: {step.__doc__}", flush=True)
-            began = time.monotonic()
-            step(Host(box))
-            print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
+        take_steps(box, steps)
         if not arguments.packages and shutil.which("lintian"):
-            return subprocess.call(["lintian", "--allow-root", "--fail-on", "error,warning", new])
+            return subprocess.call(["lintian", "--allow-root", "--fail-on", "error,warning", packages[-1]])
     return 0

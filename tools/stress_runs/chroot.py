@@ -1,0 +1,39 @@
+"""Builds and downloads inside a container's root file system, which has no network once it is booted."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+from tools.stress_runs.pythons import copy_checkout
+
+CHECKOUT = "/opt/aspenfs"
+_ENTER = """
+mount --rbind /dev "$1/dev"
+mount -t proc proc "$1/proc"
+for file in /etc/hosts /etc/resolv.conf; do touch "$1$file"; mount --bind -o ro $file "$1$file"; done
+cp /etc/ssl/certs/ca-certificates.crt "$1$SSL_CERT_FILE"
+exec chroot "$1" bash -ec "$2"
+"""
+_ENVIRONMENT = {
+    "PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "HOME": "/root",
+    "LANG": "C.UTF-8",
+    "DEBIAN_FRONTEND": "noninteractive",
+    **dict.fromkeys(("SSL_CERT_FILE", "PIP_CERT", "MAMBA_SSL_VERIFY"), "/run/host-ca.crt"),
+}
+
+
+def run_in(root: Path, script: str) -> str:
+    """Runs a script as root, with this machine's network, proxies and CAs. Returns its standard output."""
+    kept = {name: os.environ[name] for name in os.environ if name.upper().endswith(("_PROXY", "INDEX_URL"))}
+    command = ["unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", _ENTER, "sh", root, script]
+    return subprocess.check_output(
+        command, env=kept | _ENVIRONMENT, stdin=subprocess.DEVNULL, text=True
+    ).strip()
+
+
+def put_checkout(root: Path) -> None:
+    """Replaces CHECKOUT by a copy of this checkout."""
+    shutil.rmtree(root / CHECKOUT[1:], ignore_errors=True)
+    copy_checkout(root / CHECKOUT[1:])
