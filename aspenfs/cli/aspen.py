@@ -17,6 +17,7 @@ from aspenfs.console.output import EXIT_CODES_HELP, print_json
 from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
 from aspenfs.host import installed
+from aspenfs.host.paths import ROOT_STATE_DIR
 
 _TIMEOUT_SECONDS_MAX = 2_000_000  # poll(2) counts milliseconds in 31 bits
 
@@ -132,8 +133,8 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
     "--state-dir",
     metavar="DIR",
     envvar="ASPEN_STATE_DIR",
-    help="Where the node keeps its state. Default: $ASPEN_STATE_DIR, else /var/lib/aspenfs for "
-    "root, else ~/.local/state/aspenfs.",
+    help="Where the node keeps its state. Default: $ASPEN_STATE_DIR, else for root /var/lib/aspenfs "
+    "or the directory that the systemd unit names, else ~/.local/state/aspenfs.",
 )
 @click.option(
     "--timeout",
@@ -161,6 +162,8 @@ def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
     This command sets up a cluster, and works with it through the daemon of this host. Everything that it
     writes is on disk when it returns.
     """
+    if not state_dir and os.geteuid() == 0 and ctx.invoked_subcommand in ("init", "join", "restore"):
+        state_dir = str(ROOT_STATE_DIR)  # they make a new node, so they do not look for the unit's
     ctx.obj = GlobalOptions(state_dir or None, timeout_s, ctx.invoked_subcommand in USERS_COMMANDS)
 
 

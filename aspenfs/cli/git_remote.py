@@ -20,7 +20,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.names import check_repository
-from aspenfs.host.paths import STATE_DIR_VARIABLE, state_directory
+from aspenfs.host.paths import STATE_DIR_VARIABLE, find_node
 
 USAGE: Final = f"""git starts this program for such URLs:
   git clone aspen://team/app              from the daemon of this host (${STATE_DIR_VARIABLE} selects it)
@@ -150,7 +150,7 @@ def _pieces(source: BufferedIOBase) -> Iterator[bytes]:
 
 
 def _connect() -> socket.socket:
-    path = state_directory(os.environ, os.geteuid()).http_socket
+    path = find_node(os.environ, os.geteuid()).http_socket
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.connect(str(path))

@@ -28,10 +28,10 @@ class MemberName(click.ParamType[str]):
     ) -> list[CompletionItem]:
         from aspenfs.client.connection import ControlClient
         from aspenfs.errors import AspenError
-        from aspenfs.host.paths import state_directory
+        from aspenfs.host.paths import find_node
 
         try:
-            path = state_directory(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
+            path = find_node(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
             with ControlClient(str(path.control_socket), timeout_s=2) as client:
                 rows = client.call("member.list").result["members"]
         except AspenError:

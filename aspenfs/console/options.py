@@ -21,7 +21,7 @@ from aspenfs.host.paths import (
     choose_socket,
     client_directories,
     client_directory,
-    state_directory,
+    find_node,
 )
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -89,7 +89,7 @@ class GlobalOptions:
     @property
     def directory(self) -> StateDirectory:
         with failures():
-            return state_directory(os.environ, os.geteuid(), self._state_dir)
+            return find_node(os.environ, os.geteuid(), self._state_dir)
 
     def mounts(self, mountpoint: str | None = None) -> "list[GlobalOptions]":
         """Returns the options for the client at `mountpoint`. Without one it returns those for the node, or

@@ -12,10 +12,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from aspenfs import errors
+from aspenfs.host.unit_states import unit_states
 
 STATE_DIR_VARIABLE = "ASPEN_STATE_DIR"
 ADDRESS_VARIABLE = "ASPEN_ADDRESS"  # chooses one of the logins of `aspen login`
 ROOT_STATE_DIR = Path("/var/lib/aspenfs")
+ROOT_CONFIGURATION_DIR = Path("/etc/aspenfs")
 ROOT_RUNTIME_DIR = Path("/run/aspenfs")
 ROOT_USERS_DIR = Path("/run/aspenfs-users")
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of unix(7), less its final NUL
@@ -83,6 +85,38 @@ def state_directory(environ: Mapping[str, str], uid: int, override: str | None =
     return directory
 
 
+def find_node(environ: Mapping[str, str], uid: int, override: str | None = None) -> StateDirectory:
+    """Returns the state directory of the node that a command means. Unlike a mount's `state_directory`,
+    root's default follows the systemd unit. Raises as `state_directory`.
+    """
+    if uid == 0 and override is None and not environ.get(STATE_DIR_VARIABLE):
+        override = str(_roots_node())
+    return state_directory(environ, uid, override)
+
+
+def _roots_node() -> Path:
+    """Returns the only node that a unit names, if the default directory has no node or a stopped copy of it.
+
+    So a command never reaches another cluster merely because the default node is stopped.
+    """
+    named = {path: _identity(path) for path in unit_states(ROOT_CONFIGURATION_DIR)}
+    if not named or os.path.exists(StateDirectory(ROOT_STATE_DIR).control_socket):
+        return ROOT_STATE_DIR
+    default = _identity(ROOT_STATE_DIR)
+    nodes = [path for path, identity in named.items() if identity and default in (None, identity)]
+    return nodes[0] if len(nodes) == 1 else ROOT_STATE_DIR
+
+
+def _identity(state: Path) -> bytes | Path | None:
+    """Returns a value that is equal only for copies of one node, or None if the directory has no node."""
+    try:
+        return (state / "cluster.json").read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError:  # it is closed to this user
+        return state
+
+
 def users_socket(state: Path, owner: int) -> Path:
     """Returns the socket for other users of the node that `owner` runs in the state directory `state`.
 
@@ -98,20 +132,20 @@ def choose_socket(environ: Mapping[str, str], uid: int, override: str | None = N
     That is the control socket of the user's state directory, or the users' socket if the node is another
     user's. A user who names no state directory and has no node gets root's node.
     """
-    state = ROOT_STATE_DIR
     if uid == 0 or override is not None or environ.get(STATE_DIR_VARIABLE):
-        state = state_directory(environ, uid, override).path
+        state = find_node(environ, uid, override).path
     else:
         with contextlib.suppress(errors.InvalidArgument):  # a service may have no home
             if os.path.exists((own := state_directory(environ, uid)).lock):
                 return own.control_socket
+        state = _roots_node()
     owner = next(path for path in (state, *state.parents) if os.path.exists(path)).stat().st_uid
     if uid not in (0, owner):
         shared = users_socket(state, owner)
         with contextlib.suppress(OSError):
             if shared.parent.lstat().st_uid == owner == shared.lstat().st_uid:  # anybody can write in /tmp
                 return shared
-    return state_directory(environ, uid, override).control_socket
+    return find_node(environ, uid, override).control_socket
 
 
 def default_state_path(environ: Mapping[str, str], uid: int) -> Path:
@@ -146,7 +180,7 @@ def client_directories(uid: int) -> list[StateDirectory]:
 def credentials_directory(environ: Mapping[str, str], uid: int) -> Path:
     """Returns where `aspen attach` saves the credentials of a user's clients."""
     if uid == 0:
-        return Path("/etc/aspenfs")
+        return ROOT_CONFIGURATION_DIR
     return _configuration(environ)
 
 
