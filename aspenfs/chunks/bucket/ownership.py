@@ -3,6 +3,10 @@
     owner  ->  JSON {"cluster": name, "cluster_id": hex, "mark": hex}
 
 A cluster deletes objects that its rows do not name, so two clusters must never write under one prefix.
+
+The marker is written with `If-None-Match: *`. A store that ignores that condition can let two simultaneous
+claims succeed. The cluster whose marker was overwritten then reports a problem and deletes nothing. The other
+cluster deletes only objects that its own key decrypts.
 """
 
 import json

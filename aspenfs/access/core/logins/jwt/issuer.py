@@ -3,6 +3,9 @@
 Only URLs of the configuration and of its discovery document are fetched. A login fetches a document if the
 copy is old, or if no key fits its token. Either way a document is fetched by one login at a time, and not
 again within a pause, whatever callers send. The network is behind `Fetch`.
+
+Keys are in each node's memory, tied to the revision of `config`. They are not replicated: a fetch that a
+stranger's token causes would then write to the log.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
