@@ -57,22 +57,22 @@ def add_root_arguments(parser: argparse.ArgumentParser, name: str) -> None:
     parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
 
 
-def prepare_root(arguments: argparse.Namespace, packages: str = PACKAGES) -> None:
+def prepare_root(arguments: argparse.Namespace, packages: str = PACKAGES, suite: str | None = None) -> None:
     """Makes the root of `add_root_arguments` if it is missing. Exits if no container can run here."""
     programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
     if os.geteuid() or not all(map(shutil.which, programs)):
         arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
-    build_root(arguments.root, arguments.mirror, packages)
+    build_root(arguments.root, arguments.mirror, packages, suite)
 
 
-def build_root(path: Path, mirror: str, packages: str) -> None:
-    """Of this machine's release of Debian, so that its Python environment works there."""
+def build_root(path: Path, mirror: str, packages: str, suite: str | None) -> None:
+    """Without `suite` it is of this machine's release, so that the checkout's environment works there."""
     if not path.exists():
         print(f"making {path} with debootstrap; later runs use it again", flush=True)
         draft = path.with_name(f"{path.name}.new")
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(parents=True)
-        suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
+        suite = suite or platform.freedesktop_os_release()["VERSION_CODENAME"]
         command = ["debootstrap", "--variant=minbase", f"--include={packages}", suite, str(draft), mirror]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         shutil.rmtree(draft / "var/cache/apt/archives")
