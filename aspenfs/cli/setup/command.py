@@ -80,6 +80,7 @@ def setup(
     /,
     cluster: str | None,
     mountpoint: str | None,
+    https_port: int | None,
     yes: bool,
     node: NodeOptions,
     as_json: bool,
@@ -112,7 +113,7 @@ def setup(
             NodePlan(settings, cluster, mountpoint, node).create()
         mount_existing(directory, cluster, mountpoint, node, chosen.has_unit)
         steps = HostSetup(directory, settings.timeout_s, chosen)
-        result = steps.run(changes_port="https_port" in given)
+        result = steps.run(new_port=https_port)
     if as_json:
         print_json(result)
         return

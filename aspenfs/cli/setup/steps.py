@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.mounts import HTTPS_CA
 from aspenfs.cli import mount
+from aspenfs.cli.backup_schedule import RECIPIENTS_FILE
 from aspenfs.cli.bootstrap import check_listen
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount_advice import boot_advice
@@ -37,7 +38,6 @@ from aspenfs.host import echo, identity, user_files
 from aspenfs.host.paths import StateDirectory
 
 HTTPS_PORT: Final = 8200
-RECIPIENTS_FILE: Final = "backup-recipients"
 TRADE: Final = "whoever gets this host's disk, or an image of it, can read all secrets without a share"
 
 
@@ -84,19 +84,19 @@ class HostSetup:
         self._key = self._files / "unseal.key"
         self.notes: dict[str, str] = {}
 
-    def run(self, ticket: str = "", *, changes_port: bool = False) -> dict[str, Any]:
+    def run(self, ticket: str = "", *, new_port: int | None = None) -> dict[str, Any]:
         """Returns the fields for --json. Raises Failure, an AspenError or OSError."""
-        with _only_run(self._directory):
+        self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
+        user_files.sync(self._files)
+        with _only_run(self._files):
             self._choose()
-            self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
-            user_files.sync(self._files)
             with suppress(errors.Sealed):  # it waits for the current state, which a seal's status does not
                 self._call("setup.shared")
             self._initialize()
             self._unseal(ticket)
             shared = self._call("setup.shared")
             recipients = self._arrange_backups(shared)
-            words = [*self._arrange_unsealing(), *self._arrange_https(shared, changes_port)]
+            words = [*self._arrange_unsealing(), *self._arrange_https(shared, new_port)]
             port, names = self._chosen.https_port, self._chosen.https_names
             self._call("setup.shared", backup_recipients=recipients, https_port=port, https_names=names)
             https = self._call("setup.show")
@@ -106,6 +106,8 @@ class HostSetup:
             except Failure:
                 self.notes["now"] = "the new daemon is sealed: run `aspen secrets unseal`"
         running, keys = self._running, self._chosen.keys
+        if keys and not os.path.exists(keys):
+            self.notes["keys"] = "the shares and the backup key were handed over earlier, and stay the same"
         if https:
             self.notes["HTTPS"] = f"{https['url']}, with a certificate that renews itself"
             where = f"{running.mountpoint}/secrets/{HTTPS_CA}/ca.pem"
@@ -143,7 +145,7 @@ class HostSetup:
         is_lost = status["initialized"] and chosen.is_initializing and not file.exists()
         if is_lost or not status["initialized"]:
             keys_file.check_new(file, self._directory.path)
-            self._choose(is_initializing=True)
+            self._choose(is_initializing=True, written=str(file))
             counts = {"secret_shares": chosen.shares, "secret_threshold": chosen.threshold}
             with _uninterrupted():
                 self._hand_over(file, again=is_lost, **counts)
@@ -209,8 +211,9 @@ class HostSetup:
         """Returns the recipients of backups. Only a cluster that has none gets a new key."""
         if not (recipients := backup_recipients(self._directory)):
             file = Path(self._chosen.keys)
-            if not shared and not file.exists():
+            if not shared and not (file.exists() and self._chosen.written == str(file)):
                 keys_file.check_new(file, self._directory.path)
+                self._choose(written=str(file))
                 keys_file.write(file, self._running.name, {})
             recipients = [*shared.get("backup_recipients", ())] or [read_recipient(file)]
             identity.write_file(self._directory.path / RECIPIENTS_FILE, "\n".join([*recipients, ""]).encode())
@@ -218,17 +221,17 @@ class HostSetup:
 
     # --- the daemon ---
 
-    def _arrange_https(self, shared: dict[str, Any], changes_port: bool) -> list[str]:
+    def _arrange_https(self, shared: dict[str, Any], new_port: int | None) -> list[str]:
         running, chosen, file = self._running, self._chosen, str(self._files / "https.pem")
-        if running.http and running.http_cert != file and not changes_port:
+        if running.http and running.http_cert != file and not new_port:
             self._choose(certificate="")
             self.notes["HTTPS"] = f"your http={running.http} stays as it is; --https-port PORT replaces it"
             return []
         served = addresses.parse(running.http, listen=True) if running.http else None
-        port = chosen.https_port or shared.get("https_port") or HTTPS_PORT
+        port = new_port or chosen.https_port or shared.get("https_port") or HTTPS_PORT
         where = addresses.PeerAddress(addresses.parse(self._network.listen, listen=True).host, port)
         if served and running.http_cert == file:
-            where = served._replace(port=port) if changes_port else served
+            where = served._replace(port=port) if new_port else served
         if not served or served.port != where.port:
             check_listen([str(where)], "`aspen setup --https-port PORT`")
         names = chosen.https_names if chosen.https_names is not None else [*(shared.get("https_names") or ())]
@@ -266,9 +269,9 @@ def _host_name() -> str:
 
 
 @contextmanager
-def _only_run(directory: StateDirectory) -> Iterator[None]:
+def _only_run(directory: Path) -> Iterator[None]:
     """Excludes a second run, which would take an init in progress for an interrupted one."""
-    descriptor = os.open(directory.path, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

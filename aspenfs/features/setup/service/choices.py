@@ -14,6 +14,7 @@ class Choices(NamedTuple):
     """`None` stands for the cluster's setting, or else for the default."""
 
     keys: str = ""  # the file in which the shares and the backup key are handed over
+    written: str = ""  # `keys`, if a run has begun to create it; any other file may be another cluster's
     shares: int | None = None
     threshold: int | None = None
     is_initializing: bool = False  # secrets may exist whose shares have not reached `keys`
