@@ -30,6 +30,7 @@ FIXED_FIELDS: Final = (
     "allow_other",
     "fsname",
     "acl",
+    "joinable",
     "keeper",
     "client",
 )

@@ -76,7 +76,7 @@ class ClusterParts:
         if settings is None and own is not None and not store.alone:
             settings = peer_settings.recreate(path, own.name, own.addresses)
         # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
-        self.has_network = settings is not None if has_network is None else has_network
+        self.has_network = (settings is not None or options.joinable) if has_network is None else has_network
         self.peering = PeerService(
             path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings, listeners
         )

@@ -49,7 +49,7 @@ REMEMBERED = (
     *_OF_FEATURES,
 )
 _WITH_TLS = tuple(name for name in REMEMBERED if f"{name}_cert" in REMEMBERED)
-_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "listen", "advertise"})
+_FOR_MEMBERS = frozenset({*REMEMBERED, "create", "acl", "nowsync", "joinable", "listen", "advertise"})
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
 if TYPE_CHECKING:
@@ -79,6 +79,7 @@ class MountOptions(_FeatureFields):
     sync: bool = False  # every change waits until it is committed
     wsync: bool = True  # in a cluster, close(2) and changes of names wait until they are committed
     inotify: bool = False  # watchers also get the changes that were not made through this mount
+    joinable: bool = False  # a node without a network is mounted like one that has it
     dev: bool = False
     suid: bool = False
     exec: bool = True
@@ -158,7 +159,7 @@ class MountOptions(_FeatureFields):
 
     def to_json(self) -> str:
         """Leaves out the unused fields that release 0.3.0 lacks, since it would refuse them."""
-        fields, newer = dataclasses.asdict(self).items(), ("hard", "inotify", "outage_reads")
+        fields, newer = dataclasses.asdict(self).items(), ("hard", "inotify", "joinable", "outage_reads")
         return json.dumps({name: value for name, value in fields if value or name not in newer})
 
     @classmethod
@@ -275,7 +276,7 @@ def is_remembered(word: str) -> bool:
     """Returns whether the next mount inherits this option. That includes `acl`, which the cluster may be
     unable to record.
     """
-    return word in ("acl", "inotify") or _key(word) in REMEMBERED
+    return word in ("acl", "inotify", "joinable") or _key(word) in REMEMBERED
 
 
 def is_for_daemon(word: str) -> bool:
@@ -302,7 +303,7 @@ def _inherited(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
     Clearing an address, its certificate or its key clears both the certificate and the key.
     """
     replaced = {_key(word) for word in words}
-    replaced |= {name for name in ("acl", "inotify") if f"no{name}" in replaced}
+    replaced |= {name for name in ("acl", "inotify", "joinable") if f"no{name}" in replaced}
     for name in _WITH_TLS:
         if {f"{name}=", f"{name}_cert=", f"{name}_key="} & {*words}:
             replaced |= {f"{name}_cert", f"{name}_key"}
@@ -326,7 +327,7 @@ def _effective(words: Sequence[str]) -> tuple[str, ...]:
     return tuple(
         word
         for slot, word in found.items()
-        if slot not in ("create", "state_dir") and word not in (f"{slot}=", "noinotify")
+        if slot not in ("create", "state_dir") and word not in (f"{slot}=", "noinotify", "nojoinable")
     )
 
 
@@ -532,6 +533,8 @@ _SWITCHES: dict[str, tuple[str, object]] = {
     "noacl": ("acl", False),
     "inotify": ("inotify", True),
     "noinotify": ("inotify", False),
+    "joinable": ("joinable", True),
+    "nojoinable": ("joinable", False),
     "create": ("create", True),
     "hard": ("hard", True),
     "soft": ("hard", False),
