@@ -79,10 +79,10 @@ def remove(state: Path) -> None:
         systemctl("daemon-reload")
 
 
-def systemctl(*words: str) -> None:
+def systemctl(*words: str, advice: str = "") -> None:
     done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
     if done.returncode:
-        raise Failure(f"systemctl {' '.join(words)} has failed: {done.stderr.strip()}")
+        raise Failure(f"systemctl {' '.join(words)} has failed: {done.stderr.strip()}", advice=advice)
 
 
 def _quoted(path: Path | str) -> str:

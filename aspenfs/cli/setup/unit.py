@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs.cli import umount
+from aspenfs.cli.backup_timer import systemctl
 from aspenfs.cli.mount_advice import FSTAB, fstab_entries
 from aspenfs.console.output import Failure
 from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
@@ -40,7 +41,7 @@ def check(cluster: str, directory: StateDirectory) -> None:
         raise Failure("systemd does not run on this host", advice=_WITHOUT)
     if any(fstab_entries(cluster, directory)):
         raise Failure(f"{FSTAB} mounts this node already", advice=f"remove that line; or {_WITHOUT}")
-    _systemctl("cat", "aspenfs@.service", advice="`aspen install-system` installs the unit")
+    systemctl("cat", "aspenfs@.service", advice="`aspen install-system` installs the unit")
 
 
 def is_enabled(mountpoint: str) -> bool:
@@ -51,11 +52,11 @@ def is_enabled(mountpoint: str) -> bool:
 
 def start(mountpoint: str) -> None:
     unit = name(mountpoint)
-    _systemctl("start", unit, advice=f"`journalctl --unit '{unit}'` has the cause; then repeat this command")
+    systemctl("start", unit, advice=f"`journalctl --unit '{unit}'` has the cause; then repeat this command")
 
 
 def enable(mountpoint: str) -> None:
-    _systemctl("enable", name(mountpoint))
+    systemctl("enable", name(mountpoint))
     user_files.sync(Path("/etc/systemd/system/multi-user.target.wants"))  # systemctl does not sync its link
 
 
@@ -89,10 +90,3 @@ def _configure(running: MountOptions) -> None:
     if text != old:
         identity.write_file(file, text.encode())
         file.chmod(0o644)  # the commands of other users find the node by it
-
-
-def _systemctl(*words: str, advice: str = "") -> None:
-    done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
-    if done.returncode:
-        cause = done.stderr.strip().partition("\n")[0]
-        raise Failure(f"systemctl {words[0]} has failed: {cause}", advice=advice)

@@ -1,4 +1,4 @@
-"""The control methods behind `aspen setup`; see `docs/dev/design/control-socket.md`. All are for root."""
+"""The control methods behind `aspen setup`. All are for root and the daemon's user."""
 
 import hashlib
 import ssl
@@ -42,6 +42,7 @@ class SetupMethods:
         }
 
     async def _grant(self, call: Call) -> None:
+        """Lets `ticket` open the secrets. The parameter `id` only names it in the audit trail."""
         await grants.grant(self._core, tickets.decode(fields.text(call.params, "ticket")).hash)
 
     async def _unseal(self, call: Call) -> None:
