@@ -1,6 +1,8 @@
 """The documentation: lines of one width, and links, names and decisions that exist."""
 
 import re
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -49,6 +51,13 @@ def test_links_lead_somewhere(page: Path) -> None:
         target = (page.parent / path).resolve() if path else page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target), link
+
+
+def test_the_generated_reference_is_current_in_any_environment(tmp_path: Path) -> None:
+    command = [sys.executable, ROOT / "tools/reference", "--check"]
+    environment = {"COLUMNS": "40", "HOME": str(tmp_path), "USER": "nobody", "LC_ALL": "C"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
 
 
 def test_decisions_and_design_pages_that_the_code_cites_exist() -> None:

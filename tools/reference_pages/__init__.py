@@ -1,0 +1,1 @@
+"""One module for each page that `tools/reference` writes. Its `blocks` yields the Markdown of the page."""

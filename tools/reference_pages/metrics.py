@@ -1,0 +1,66 @@
+"""The page of metrics, from their HELP texts, grouped by the comments between those."""
+
+import inspect
+import re
+from collections.abc import Iterator
+
+from aspenfs.daemon.status import metric_help
+from aspenfs.daemon.status.metrics import SUCCESSORS
+from tools.reference_pages.markdown import escaped, prose, table
+
+_LABELS = {  # by the beginning of a name
+    "build_info": "{release}",
+    "cluster_hook_": "{hook}",
+    "http_": "{address}",
+    "secrets_certificate_": "{id,uid}",
+    "topics_group_": "{topic,group}",
+    "topics_topic_": "{topic}",
+}
+_NOTES = {
+    "the node": "A mount with `nokeeper` has neither `aspen_takeovers` nor `aspen_crashes`.",
+    "the object store": "Only a cluster with an [object store](../object-store.md) has these metrics.",
+    "secrets and the forge": "A sealed node reports no unrenewed certificates.",
+    "topics": """Every member reports the same values, so aggregate them with `max without (instance)`. The
+        series with labels are not in `aspen status --json`.""",
+    "events and hooks": """Every member reports the same values for a hook. While no node runs a hook, it has
+        no standbys, and any change counts towards its lag, even one that it would not match.
+
+        A member checks whether it could be a standby when the hook changes, when the member is sealed or
+        unsealed, every five minutes, and 15 seconds after a refusal. For a webhook or a forward, the check
+        reads the hook's secret, so it appears in the audit trail. A member with release 0.2.0 always counts
+        as a standby, and reports no lag.""",
+    "client mounts": """Each member counts its own clients. A client serves no metrics, but has its figures in
+        `aspen status --json`.""",
+    "the control socket and HTTP": "The label `address` is `unix` or `tcp`. See also [limits](limits.md).",
+}
+
+
+def blocks() -> Iterator[str]:
+    yield "# Metrics"
+    yield prose("""Each member shows these metrics in the file `cluster/metrics`, and can
+        [serve them to Prometheus](../monitoring.md). Labels are shown in braces.
+
+        A metric whose name ends in `_total` is a counter, and the others are gauges. The counters of topics
+        and hooks are stored in the cluster; all others start at 0 with the daemon. Ages compare the wall
+        clocks of two nodes, so they include any clock skew.""")
+    notes = dict(_NOTES)
+    for section in inspect.getsource(metric_help).split("# --- ")[1:]:
+        title = section.partition(" ---")[0]
+        yield f"## {title[0].upper()}{title[1:]}"
+        yield prose(notes.pop(title, ""))
+        yield table(("metric", "meaning"), map(_row, re.findall(r'^ +"(\w+)":', section, re.MULTILINE)))
+    assert not notes, f"metric_help.py no longer has the sections {list(notes)}"
+    yield "## Former names"
+    yield prose("""These names from earlier releases break the conventions of Prometheus, or are misleading.
+        They are still served, so `promtool check metrics` reports some. Use their successors in new
+        dashboards.""")
+    rows = (
+        (f"`aspen_{old}`", f"`aspen_{new}`" + (f" × {divisor:,}" if divisor > 1 else ""))
+        for old, (new, divisor) in SUCCESSORS.items()
+    )
+    yield table(("former name", "equals"), rows)
+
+
+def _row(name: str) -> tuple[str, str]:
+    labels = "".join(labels for prefix, labels in _LABELS.items() if name.startswith(prefix))
+    return f"`aspen_{name}{labels}`", escaped(metric_help.HELP[name])
