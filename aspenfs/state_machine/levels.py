@@ -3,7 +3,7 @@
 A cluster has one level in force. It is a row of the state that only a LEVEL command changes, so it changes at
 the same entry on every node. It never goes down. A release supports all levels up to `KNOWN`; a node that
 does not support the level in force can neither evaluate the log nor open the state
-(docs/dev/design/levels.md).
+(docs/dev/design/store.md).
 
 `cluster/members/upgrades.py` raises the level. Each feature compares `Store.level` itself.
 """

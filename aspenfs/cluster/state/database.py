@@ -4,13 +4,18 @@ A batch is written in one transaction with its applied index. This module also a
 older releases. Keys are mapped by `longkeys.py`, and records encoded by `state_machine/records.py`;
 `cluster/store/pipeline.py` decides when to apply.
 
-Durability (docs/dev/design/state-store.md): the environment is opened with metasync=False, so `apply` syncs
+Durability (docs/dev/design/storage.md): the environment is opened with metasync=False, so `apply` syncs
 the pages of its transaction, but leaves the meta page that points to them in the page cache. A power failure
 may therefore undo the newest transaction, never more and never a part; `sync` makes it durable.
 `durable_index` survives in any case, and the log may be trimmed only up to it.
 
 Threads: reads and `refresh` belong to the loop's thread, `apply` and `sync` to another (LMDB binds a write
 transaction to its thread), and a read view to its caller's thread. A process opens each file only once.
+
+There is one read transaction, in the loop's thread, and only `refresh` moves it to a newer read view. An
+iterator does not pin a view: after a `refresh` it continues after its last key in the new one. A pinned view
+would keep every page that is freed meanwhile (loading 1 million keys in 50 batches would make the file 8
+times as large).
 """
 
 import logging

@@ -1,7 +1,6 @@
 """Stores keys of any length in byte order in LMDB, whose own keys are limited to 511 bytes.
 
-A key is cut into parts of KEY_PART_BYTES. Two LMDB databases hold the resulting trie
-(docs/dev/design/key-layout.md):
+A key is cut into parts of KEY_PART_BYTES. Two LMDB databases hold the resulting trie:
 
     root    a key shorter than one part         -> its value
             the first part of longer keys       -> the id of a node (8 bytes)
@@ -15,6 +14,9 @@ keys are short, and cost only one comparison of lengths. A node exists as long a
 
 All functions take an open transaction. An iteration ends with its transaction, and is undefined if the caller
 changes the tree meanwhile.
+
+Hashes of the prefixes as ids would save a read. But the links are needed anyway to walk in order, and counted
+ids cannot collide. Ids are private to one database: state transfers and digests see only keys and records.
 """
 
 from collections.abc import Iterator
