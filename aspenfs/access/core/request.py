@@ -88,6 +88,7 @@ class CallerIdentity:
     person: Person = NOBODY
     scope: Mapping[str, Sequence[str]] = field(default_factory=dict)
     maker_policies: Sequence[str] = ()
+    stays_logged_in: bool = False  # see `CallerCredentials`
 
 
 ROOT: Final = CallerIdentity(name="root", policies=("root",))

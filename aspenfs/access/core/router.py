@@ -24,6 +24,7 @@ from aspenfs.access.core.identity.people import Account, Accounts, People, no_ac
 from aspenfs.access.core.local_subjects import LocalSubjects
 from aspenfs.access.core.logins.method import Fetch, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.logins.userpass import repetition_due_s
 from aspenfs.access.core.policies.denials import SOURCE_PATHS, Denials
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import (
@@ -61,6 +62,7 @@ class CallerCredentials(NamedTuple):
     remote: str = ""
     client: str = ""  # the name of the client mount whose token this is
     certificates: tuple[bytes, ...] = ()  # the chain that it has shown in TLS, as DER with its own first
+    stays_logged_in: bool = False  # the token of its login by password is for `AccessCore.stay_logged_in`
 
 
 class OpenSession(NamedTuple):
@@ -206,7 +208,7 @@ class AccessCore:
         known: CallerIdentity | None = None,
         audit: Audit | None = None,
     ) -> AuditScope:
-        _, uid, gid, pid, remote, client, _ = who
+        _, uid, gid, pid, remote, client, _, _ = who
         access = AuditRecord(operation, shown, uid=uid, gid=gid, pid=pid, remote=remote, client=client)
         entry = AuditScope(audit or self.audit, lambda: self.store.revision, access)
         if known is not None:
@@ -464,6 +466,20 @@ class AccessCore:
         except errors.AccessDenied:
             return False
 
+    async def stay_logged_in(self, shown: str, remote: str) -> tuple[str, float]:
+        """Returns the token with which a stream goes on, and the seconds after which to call again.
+
+        Shortly before `shown` expires, that is a new login's token. Raises AccessDenied or InvalidArgument
+        unless `shown` is valid, its login asked for this, and its password is still the user's.
+        """
+        await self.store.barrier()
+        opened, caller = await self._prepared(), CallerCredentials(shown, remote=remote)
+        token = await opened.tokens.own(await self._identify(opened, caller, is_use=False))
+        if (pause_s := repetition_due_s(token, self.clock.time_ns())) > 0:
+            return shown, pause_s
+        with await self._admission(caller, SecretsOperation.UPDATE, token.path) as entry:
+            return await opened.logins.repeat(entry, token, remote), 0
+
     async def revoke_own(self, identity: CallerIdentity) -> None:
         """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""
         opened, update = self.opened(), SecretsOperation.UPDATE
@@ -498,6 +514,7 @@ def anonymous_identity(caller: CallerCredentials) -> CallerIdentity:
         shown=caller.token or "",
         remote=caller.remote,
         certificates=caller.certificates,
+        stays_logged_in=caller.stays_logged_in,
     )
 
 

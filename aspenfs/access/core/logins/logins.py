@@ -16,6 +16,7 @@ from aspenfs.access.core.logins.cert.method import CertLogins
 from aspenfs.access.core.logins.failed_logins import FailedLogins
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import JSON, NO_DATA, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
 from aspenfs.access.core.tokens.token_rows import Token
@@ -65,8 +66,26 @@ class Logins:
     async def login(self, entry: AuditScope, mount: EngineMount, request: SecretsRequest) -> SecretsResponse:
         """Has the mount's method verify a login, and returns the response with the new token."""
         login = await self._method(mount).login(request)
+        return await self._issue(entry, mount, login, f"{mount.path}/{request.path}", request.caller.remote)
+
+    async def repeat(self, entry: AuditScope, token: Token, remote: str) -> str:
+        """Repeats the login by password that has made `token`, and returns the new token."""
+        found = await self._mounts.find(token.path)
+        if found is None or not isinstance(method := self._mounts.engine(found[0]), PasswordUsers):
+            raise errors.InvalidArgument("the auth method of this token is gone: log in again")
+        try:
+            response = await self._issue(entry, found[0], await method.repeat(token), token.path, remote)
+        except LoginRefusal as refusal:
+            entry.add(reason=str(refusal))
+            raise errors.InvalidArgument(f"{refusal}: log in again") from None
+        assert response.auth is not None
+        return str(response.auth["client_token"])
+
+    async def _issue(
+        self, entry: AuditScope, mount: EngineMount, login: Login, path: str, remote: str
+    ) -> SecretsResponse:
         cidrs = login.parameters.token_bound_cidrs if METHODS[mount.type].checks_address else ()
-        if not addresses.allow(cidrs, request.caller.remote):
+        if not addresses.allow(cidrs, remote):
             raise LoginRefusal("the address is outside token_bound_cidrs")
         auth = dict(described(login, mount))
         if (person := await self.owners.log_in(mount, login)) is not NOBODY:
@@ -76,7 +95,7 @@ class Logins:
                 raise errors.InvalidArgument(DISABLED)  # only a caller with valid credentials learns it
             auth["identity"] = person.id
         wanted = SecretsResponse(auth=auth, warnings=login.warnings)
-        response = await self._tokens.login(wanted, f"{mount.path}/{request.path}")
+        response = await self._tokens.login(wanted, path)
         assert response.auth is not None
         entry.add(token=response.auth["accessor"])
         return response

@@ -49,6 +49,8 @@ TOKENS_KEPT: Final = 10_000
 MEMORY_KIB: Final = 19 * 1024
 ITERATIONS: Final = 2
 _SALT_BYTES: Final = 16
+_PASSWORD_MARK: Final = "salt"  # in `Token.login`, if the login may be repeated
+_REPEAT_AHEAD_S: Final = 10  # before its token expires: longer than an election takes
 _DECOY: Final = f"$argon2id$v=19$m={MEMORY_KIB},t={ITERATIONS},p=1${'A' * 22}${'A' * 43}"  # of no password
 _OLDER: Final = {
     "policies": "token_policies",
@@ -111,13 +113,16 @@ class PasswordUsers:
             raise LoginRefusal("locked out")
         if not is_right or user.hashed != hashed:
             raise LoginRefusal("wrong password")
-        return Login(
-            alias=name,
-            parameters=user,
-            metadata={"username": name},
-            display_name=name,
-            renewal={"name": name},
-        )
+        return _login(name, user, is_repeatable=request.caller.stays_logged_in)
+
+    async def repeat(self, token: Token) -> Login:
+        """Returns what the password of a token's login gives now. A lockout, which any stranger can cause,
+        does not count.
+        """
+        user, _ = await self._read(name := token.login["name"])
+        if user is None or token.login.get(_PASSWORD_MARK) != _mark(user):
+            raise LoginRefusal("the password has changed")
+        return _login(name, user, is_repeatable=True)
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
         user, _ = await self._read(token.login["name"])
@@ -230,6 +235,23 @@ class PasswordUsers:
             with suppress(errors.Conflict):  # another request has changed the user meanwhile
                 await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
                 return SecretsResponse(warnings=warnings)
+
+
+def _login(name: str, user: PasswordUser, *, is_repeatable: bool) -> Login:
+    renewal = {"name": name} | ({_PASSWORD_MARK: _mark(user)} if is_repeatable else {})
+    return Login(alias=name, parameters=user, metadata={"username": name}, display_name=name, renewal=renewal)
+
+
+def _mark(user: PasswordUser) -> str:
+    """Returns the salt of a user's password, which is new whenever the password is set."""
+    return user.hashed.split("$")[-2]
+
+
+def repetition_due_s(token: Token, now_ns: int) -> float:
+    """Returns the seconds until a token's login should be repeated. Raises AccessDenied if it cannot be."""
+    if _PASSWORD_MARK not in token.login:
+        raise errors.AccessDenied("permission denied: this token ends at its expiry")
+    return (token.expires_ns - now_ns) / 1e9 - min(token.ttl_s / 2, _REPEAT_AHEAD_S)
 
 
 def _password(data: JSON) -> bytes:

@@ -1,5 +1,7 @@
 """Logins by name and password, and the lockout."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -185,5 +187,31 @@ def test_work_beyond_the_queue_is_refused():
                 nursery.start_soon(one)
         assert 0 < results.count("done") - login_work.WAITING_MAX <= login_work.THREADS_MAX
         assert await work(lambda: "again") == "again"
+
+    run(main)
+
+
+@pytest.mark.parametrize("kind", ["service", "batch"])
+def test_a_stream_stays_logged_in_while_its_token_and_its_password_hold(quick, kind):
+    async def main():
+        secrets = await prepared(ttl="60s", token_type=kind)
+        stay, caller = (
+            partial(secrets.core.stay_logged_in, remote=FAR.remote),
+            FAR._replace(stays_logged_in=True),
+        )
+        answer = await secrets("update", "auth/userpass/login/ann", {"password": "right"}, caller=caller)
+        first, ordinary = answer.auth["client_token"], (await login(secrets))["client_token"]
+        assert await stay(first) == (first, pytest.approx(50, abs=1))
+        secrets.clock.advance_ms(55_000)
+        second, _ = await stay(first)
+        with pytest.raises(errors.AccessDenied, match="ends at its expiry"):
+            await stay(ordinary)
+        secrets.clock.advance_ms(55_000)
+        with pytest.raises(errors.AccessDenied, match="expired"):
+            await stay(first)
+        assert (await stay(second))[0] != second
+        await secrets("update", f"{USERS}/ann/password", {"password": "new"})
+        with pytest.raises(errors.InvalidArgument, match="password has changed"):
+            await stay(second)
 
     run(main)
