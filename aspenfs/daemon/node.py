@@ -101,7 +101,10 @@ class Node:
         # What the kernel was told at the mount, and so holds for every successor.
         self._terms = terms = table("terms")
         self._facts = table("node")
-        self.listeners = Listeners(last_mount.new_options(options, self._facts.get("options", ())))
+        self.listeners = Listeners(
+            last_mount.new_options(options, self._facts.get("options", ())),
+            takeover.ports if takeover else None,
+        )
         descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
@@ -258,6 +261,7 @@ class Node:
                 users=mount_view(options),
                 writers=self._writers,
                 open_listener=self.listeners.open,
+                ports=self.listeners.ports,
             ),
             filesystem,
         )
@@ -421,6 +425,7 @@ class Node:
             metrics_endpoint.serve,
             self.options.metrics,
             lambda: metrics_text({"metrics": self.status.metrics()}),
+            self.listeners.ports,
         )
 
     async def _refill_start_reserve(self) -> None:

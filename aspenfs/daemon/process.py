@@ -78,7 +78,7 @@ def main() -> int:
     gc.freeze()  # the modules are no garbage
     gc.enable()
     try:
-        takeover = Takeover() if CHANNEL_VARIABLE in os.environ else None
+        takeover = Takeover(directory) if CHANNEL_VARIABLE in os.environ else None
     except NotBegun:
         return EXIT_MOUNT
     send_report = partial(report, channel) if takeover is None else takeover.report

@@ -43,11 +43,13 @@ These limits remain:
 - The keeper itself is replaced only by the next mount.
 """
 
+import fcntl
 import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,7 +60,7 @@ from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
 from aspenfs.daemon.readiness import ReadinessReport
 from aspenfs.fuse import slots, tap
 from aspenfs.fuse.session import Keeping
-from aspenfs.host import linux
+from aspenfs.host import linux, ports
 from aspenfs.host.display import utc
 from aspenfs.host.paths import StateDirectory
 from aspenfs.vfs.ledger import FORMAT
@@ -87,14 +89,16 @@ class Takeover:
     `generation` counts the daemons that this mount had before. `facts` is the ledger's table for the node.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, directory: StateDirectory | None = None) -> None:
         """Tells the keeper that this process is loaded, and blocks until the previous daemon is gone. Raises
         NotBegun.
         """
         self._channel = socket.socket(fileno=int(os.environ.pop(CHANNEL_VARIABLE)))
         self._channel.set_inheritable(False)
-        send(self._channel, {"is": "loaded", "format": FORMAT})
-        message, self._inherited = receive(self._channel)
+        self._directory = directory
+        with self._waiting_lock(fcntl.LOCK_SH):
+            send(self._channel, {"is": "loaded", "format": FORMAT})
+            message, self._inherited = receive(self._channel)
         if not message:
             raise NotBegun
         self.watchdog_s: float | None = message["watchdog_s"]
@@ -103,6 +107,8 @@ class Takeover:
         device = self._inherited.pop("device", None)
         self.is_successor, self.is_keeper_gone = device is not None, False
         inherited = self._inherited.pop
+        names = [name for name in self._inherited if name.startswith(ports.PREFIX)]
+        self.ports = ports.Ports({name: inherited(name) for name in names})
         try:
             self._memory = slots.create() if device is None else (inherited("slots"), inherited("ledger"))
             self.slots = slots.Slots(*self._memory, device)
@@ -113,6 +119,22 @@ class Takeover:
         self.facts = self.ledger.table("node")
         self.generation: int = self.facts.get("generation", -1) + 1
         self.follows_crash = self.is_successor and not self.facts.get("handed over")
+
+    @contextmanager
+    def _waiting_lock(self, kind: int) -> Iterator[bool]:
+        """Tries to lock keeper.pid, and yields whether another process has locked it.
+
+        A successor holds this lock while it waits, to show that it takes the ports. One of release 0.3.0 does
+        not, and could not bind them while the keeper has them.
+        """
+        with ExitStack() as stack:
+            is_locked = False
+            try:
+                if self._directory is not None:
+                    fcntl.flock(stack.enter_context(self._directory.keeper_pid.open()), kind | fcntl.LOCK_NB)
+            except OSError as error:
+                is_locked = isinstance(error, BlockingIOError)
+            yield is_locked
 
     def begin_serving(self) -> None:
         """Records that this daemon is about to answer requests."""
@@ -185,6 +207,8 @@ class Takeover:
         while self._inherited:  # what no feature has taken
             os.close(self._inherited.popitem()[1])
         send(self._channel, {"is": "reporting", "report": report})
+        if report.get("ready"):
+            self.ports.keep(self.leave)
 
     def notify(self, state: str) -> None:
         """Sends a message of sd_notify(3) through the keeper, which is the main process of a unit."""
@@ -211,6 +235,8 @@ class Takeover:
                 log.warning("%s", _KEEPER_GONE[0])
                 return keeper_gone()
             if message["do"] == "hand over":
+                with self._waiting_lock(fcntl.LOCK_EX) as is_taken:
+                    await self.ports.hand_over(is_taken=is_taken)
                 hand_over()
 
     # --- status ---

@@ -1,6 +1,6 @@
 """What the daemon gives to each feature."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -27,6 +27,14 @@ class ClientPort(Protocol):
     async def listen(self) -> bool: ...
     def addresses(self) -> Mapping[int, Sequence[str]]: ...
     def authorities(self) -> Sequence[bytes]: ...
+
+
+class TcpPorts(Protocol):
+    """Listening sockets that stay open through a takeover. `host/ports.py` implements and describes them."""
+
+    drains: list[Callable[[], Awaitable[None]]]
+
+    def bind(self, addresses: Iterable[tuple[int, Any]], *, dualstack: bool = False) -> list[Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +84,7 @@ class Resources:
     open_listener: Callable[[str, Callable[[], Awaitable[object]]], Awaitable[object]] = lambda _, once: (
         once()
     )
+    ports: TcpPorts | None = None
 
     def with_released_options(self) -> "Resources":
         """Returns a copy in which the four fields of release 0.3.0 have the values of `options`."""

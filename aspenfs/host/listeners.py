@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.host.ports import Ports
 from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
@@ -36,9 +37,9 @@ def is_own_address(host: str) -> bool:
 
 
 class Listeners:
-    def __init__(self, new_options: Collection[str] | None = None) -> None:
+    def __init__(self, new_options: Collection[str] | None = None, ports: Ports | None = None) -> None:
         """`new_options` names the options that the previous mount did not have so. None: all are new."""
-        self._new = new_options
+        self._new, self.ports = new_options, ports or Ports()
         self._failed: dict[tuple[str, OpenListener], str] = {}  # the causes
 
     def is_new(self, option: str) -> bool:

@@ -84,6 +84,7 @@ class HttpConnection:
         self.peer = peer
         self.evictable_at_s = inf
         self.is_secured = False
+        self.is_new = True  # its first request has not arrived
         self._receive_bytes = _RECEIVE_BYTES
         self._is_kept_alive = False
         self._plain, self._transport = stream, _Transport(stream)
@@ -97,7 +98,7 @@ class HttpConnection:
         self.evictable_at_s = trio.current_time() + HTTP_SILENT_S
 
     def begin_request(self) -> None:
-        self.evictable_at_s = inf
+        self.evictable_at_s, self.is_new = inf, False
 
     def end_request(self) -> None:
         self.evictable_at_s = trio.current_time() + HTTP_REST_S

@@ -26,6 +26,7 @@ from aspenfs.web.connection import HttpConnection
 
 log = logging.getLogger(__name__)
 
+_DRAIN_POLL_S: Final = 0.005
 _CROWDED_S: Final = 300.0  # after a client has had to wait, `was_crowded` holds for so long
 
 
@@ -41,6 +42,7 @@ class ConnectionLimiter:
         self._lasting: Counter[str] = Counter()  # by holder
         self._changed = trio.Event()
         self._waiting = 0  # new clients, one of each listener at most
+        self.is_draining = False  # each connection ends with its next response
         self._waited_s = -inf
         self._waits = self._evictions = 0
 
@@ -85,6 +87,14 @@ class ConnectionLimiter:
     def release(self, client: HttpConnection) -> None:
         self._clients.discard(client)
         self._wake()
+
+    async def drain(self) -> None:
+        """Waits until the connections are idle, or have only waits and streams."""
+        self.is_draining = True
+        while True:
+            await trio.sleep(_DRAIN_POLL_S)  # a connection may just have been accepted
+            if self._requests.value == HTTP_REQUESTS_MAX and not any(one.is_new for one in self._clients):
+                return
 
     def _make_room(self) -> float | None:
         """Evicts an idle connection if necessary. Returns None if a slot is free, otherwise the time at which

@@ -12,6 +12,7 @@ import trio
 
 from aspenfs.cluster.peers import addresses
 from aspenfs.errors import InvalidArgument
+from aspenfs.host.ports import Ports
 from aspenfs.limits import METRICS_CONNECTIONS_MAX
 from aspenfs.web.server import HttpServer
 
@@ -29,7 +30,13 @@ def check(text: str) -> str:
     return str(where)
 
 
-async def serve(where: str, text: Callable[[], str], *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+async def serve(
+    where: str,
+    text: Callable[[], str],
+    ports: Ports | None = None,
+    *,
+    task_status: Any = trio.TASK_STATUS_IGNORED,
+) -> None:
     """Serves metrics on `where` until cancelled, calling `text` for each response. Raises Busy if it cannot
     listen.
     """
@@ -43,4 +50,4 @@ async def serve(where: str, text: Callable[[], str], *, task_status: Any = trio.
         return Response(text(), media_type=CONTENT_TYPE.decode())
 
     server = HttpServer(lambda: [Route("/metrics", answer), Route("/", answer)], METRICS_CONNECTIONS_MAX)
-    await server.serve_tcp(where, name="metrics", task_status=task_status)
+    await server.serve_tcp(where, name="metrics", ports=ports, task_status=task_status)

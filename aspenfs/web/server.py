@@ -23,6 +23,7 @@ from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.errors import Busy
 from aspenfs.host import descriptors
 from aspenfs.host.listeners import Listeners
+from aspenfs.host.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpPeer
@@ -77,10 +78,11 @@ class HttpServer:
 
         async def listen() -> None:
             files = await ReloadingCertificate.load(certificate, key) if certificate and key else None
-            await nursery.start(self.serve_tcp, where, files)
+            await nursery.start(partial(self.serve_tcp, ports=ports), where, files)
             self.certificate = files
 
         listeners = listeners or Listeners()
+        ports = listeners.ports
         if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
             await listeners.open("http.sock", partial(nursery.start, self.serve_unix, path))
         else:  # one byte too long, although ctl.sock fits
@@ -107,6 +109,7 @@ class HttpServer:
         certificate: ReloadingCertificate | None = None,
         *,
         name: str = "",
+        ports: Ports | None = None,
         task_status: Any = _STARTED,
     ) -> None:
         """Serves on HOST:PORT until cancelled, with TLS if there is a certificate.
@@ -116,15 +119,20 @@ class HttpServer:
         """
         address = addresses.parse(where, listen=True)
         assert certificate is not None or address.is_loopback
+        ports = ports or Ports()
         try:
-            listeners = await trio.open_tcp_listeners(address.port, host=address.host or None)
+            found = await trio.socket.getaddrinfo(
+                address.host or None, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )
+            bound = ports.bind((one[0], one[4]) for one in found)
         except OSError as error:
             raise Busy(f"cannot serve {name or 'HTTP'} on {where}: {error.strerror or error}") from error
+        listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(one)) for one in bound]
         task_status.started(listeners[0].socket.getsockname()[1])
         async with trio.open_nursery() as nursery:
             if certificate is not None:
                 nursery.start_soon(certificate.follow)
-            await self._serve(name or "tcp", listeners, _remote_peer, certificate)
+            await self._serve(name or "tcp", listeners, _remote_peer, certificate, ports)
 
     def figures(self) -> dict[str, int]:
         """Returns the connection metrics, labelled by address."""
@@ -156,6 +164,7 @@ class HttpServer:
         listeners: Sequence[trio.SocketListener],
         peer: Callable[[trio.SocketStream], HttpPeer],
         certificate: ReloadingCertificate | None,
+        ports: Ports | None = None,
     ) -> None:
         connections = ConnectionLimiter(name, descriptors.connections_max(self._connections_max))
         self._addresses.append(connections)
@@ -166,9 +175,15 @@ class HttpServer:
                     if (client := await _next_client(listener, peer, connections)) is not None:
                         nursery.start_soon(self._serve_client, client, connections, certificate)
 
-        async with trio.open_nursery() as nursery:
+        async def drain() -> None:
+            accepting.cancel_scope.cancel()
+            await connections.drain()
+
+        async with trio.open_nursery() as nursery, trio.open_nursery() as accepting:
             for listener in listeners:
-                nursery.start_soon(accept, listener)
+                accepting.start_soon(accept, listener)
+            if ports is not None:
+                ports.drains.append(drain)
 
     async def _serve_client(
         self, client: HttpConnection, connections: ConnectionLimiter, certificate: ReloadingCertificate | None

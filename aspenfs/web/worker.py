@@ -247,6 +247,7 @@ class _Exchange:
             return
         if message["type"] == "http.response.start":
             response.closes |= self._connections.is_crowded  # else busy clients could starve the new one
+            response.closes |= self._connections.is_draining
             await self._write(response.head(message["status"], message.get("headers", ())))
         else:
             await self._write(response.body(message.get("body", b""), is_last=not message.get("more_body")))

@@ -1,0 +1,83 @@
+"""Keeps the TCP ports of the APIs open while a daemon is replaced, so that clients wait in their queues.
+
+The keeper closes what it was left whenever a daemon reports that it is ready. So each daemon leaves its ports
+right after that report, and they survive its crash too. The keeper of release 0.3.0 can do that.
+"""
+
+import errno
+import os
+import socket
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+import trio
+
+PREFIX: Final = "port "  # of the names of the descriptors
+_BACKLOG: Final = 0xFFFF  # the kernel lowers it to net.core.somaxconn
+_DRAIN_S: Final = 2.0  # for the requests under way, while the mount still serves
+
+
+class Ports:
+    """The listening sockets of one daemon. Each of `drains` stops accepting, and waits for its requests."""
+
+    def __init__(self, inherited: Mapping[str, int] = {}) -> None:
+        self._inherited = {name: socket.socket(fileno=number) for name, number in inherited.items()}
+        self._own: dict[str, int] = {}  # they stay open for as long as the daemon serves
+        self._leave: Callable[[str, int], None] = _forget
+        self.drains: list[Callable[[], Awaitable[None]]] = []
+
+    def bind(self, addresses: Iterable[tuple[int, Any]], *, dualstack: bool = False) -> list[socket.socket]:
+        """Returns a listening socket for each (family, address) that the kernel supports, if possible the
+        previous daemon's. The caller closes them. Raises OSError.
+        """
+        bound = {}
+        with ExitStack() as unless_all:
+            for family, address in dict.fromkeys(addresses):
+                name = f"{PREFIX}{address[1]} {address[0]}"
+                try:
+                    bound[name] = unless_all.enter_context(self._open(name, family, address, dualstack))
+                except OSError as error:
+                    if error.errno != errno.EAFNOSUPPORT:
+                        raise
+            unless_all.pop_all()
+        if not bound:
+            raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+        for name, listener in bound.items():
+            self._own[name] = listener.fileno()
+            self._leave(name, listener.fileno())
+        return list(bound.values())
+
+    def _open(self, name: str, family: int, address: Any, dualstack: bool) -> socket.socket:
+        found = self._inherited.get(name)
+        if found is not None and found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            return self._inherited.pop(name)
+        for other_name, other in self._inherited.items():
+            if other_name.startswith(f"{PREFIX}{address[1]} "):  # the option has another host now
+                with suppress(OSError):
+                    other.shutdown(socket.SHUT_RD)  # frees the port, although the keeper has the socket
+        return socket.create_server(address, family=family, backlog=_BACKLOG, dualstack_ipv6=dualstack)
+
+    def keep(self, leave: Callable[[str, int], None]) -> None:
+        """Leaves all present and later ports to the keeper, and closes the inherited ones that are unused."""
+        while self._inherited:
+            self._inherited.popitem()[1].close()
+        self._leave = leave
+        for name, descriptor in self._own.items():
+            leave(name, descriptor)
+
+    async def hand_over(self, *, is_taken: bool) -> None:
+        """Finishes the requests under way. Unless the successor takes the ports, frees them for it."""
+        if not is_taken:
+            leave, self._leave = self._leave, _forget
+            with socket.socket() as unbound:
+                for name in self._own:
+                    leave(name, unbound.fileno())  # the keeper closes the descriptor that this one replaces
+        with trio.move_on_after(_DRAIN_S):
+            async with trio.open_nursery() as nursery:
+                for drain in self.drains:
+                    nursery.start_soon(drain)
+
+
+def _forget(name: str, descriptor: int) -> None:
+    """Stands in for a keeper."""
