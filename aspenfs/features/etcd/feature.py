@@ -28,6 +28,12 @@ def _read_address(key: str, text: str) -> str:
     return address(key, text)
 
 
+def _read_advertised(key: str, text: str) -> str:
+    if text.startswith(("*", "0.0.0.0:", "[::]")):
+        raise errors.InvalidArgument(f"option {key} is the address that clients connect to; not {text!r}")
+    return _read_address(key, text)
+
+
 def _read_mode(key: str, text: str) -> str:
     if text not in ("keep", "private"):
         raise errors.InvalidArgument(f"option {key} is keep or private; not {text!r}")
@@ -40,7 +46,13 @@ def _make(resources: Resources) -> EtcdSupervisor | None:
         return None
     from aspenfs.features.etcd.service.supervisor import EtcdSupervisor
 
-    return EtcdSupervisor(where, tuple(filter(None, tls)), resources.directory)
+    return EtcdSupervisor(
+        where,
+        tuple(filter(None, tls)),
+        resources.directory,
+        resources.ports,
+        resources.options.get("etcd_advertise"),
+    )
 
 
 def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping[str, Command]:
@@ -58,8 +70,15 @@ async def _begin(resources: Resources, supervisor: EtcdSupervisor | None) -> Non
 
 
 async def _run(resources: Resources, supervisor: EtcdSupervisor | None) -> None:
-    if supervisor is not None:
-        await supervisor.run()
+    import trio
+
+    from aspenfs.features.etcd.service.client_urls import publish
+
+    async with trio.open_nursery() as nursery:
+        if supervisor is not None:
+            nursery.start_soon(supervisor.run)
+            await supervisor.listening.wait()
+        await publish(resources.store, supervisor.url if supervisor else "")
 
 
 def _problems(supervisor: EtcdSupervisor | None) -> Sequence[ClusterProblem]:
@@ -73,6 +92,7 @@ FEATURE: Final = Feature(
         MountOption("etcd", _read_address, check=partial(check_tls, "etcd", danger=_WITHOUT_TLS)),
         MountOption("etcd_cert"),  # with it, clients need a token
         MountOption("etcd_key"),
+        MountOption("etcd_advertise", _read_advertised),
         MountOption("etcd_mode", _read_mode),
     ),
     make_service=_make,

@@ -251,6 +251,10 @@ def test_transactions_make_keys_of_the_user_and_run_once(mount):
                 put(other, key)
         with pytest.raises(errors.NotSupported):
             other.txn([], [{"op": "delete_range", "start": b"t/", "end": b"t0"}])
+        with pytest.raises(errors.NotSupported):
+            other.txn(
+                [{"target": "value", "start": b"t/", "end": b"t0", "operator": ">", "operand": b""}], []
+            )
         with pytest.raises(errors.AccessDenied):
             other.write("kv.delete_range", start=b"t/a/", end=b"t/a0")
         assert user.call("kv.delete_range", start=b"t/a/", end=b"t/a0").result["deleted"] == 1

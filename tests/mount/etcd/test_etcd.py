@@ -9,7 +9,7 @@ import signal
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
 import pytest
@@ -18,7 +18,7 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.mount_options import parse_mount
 from tests.support.mount.etcd_process import server_pid
-from tests.support.mount.mounting import Mount, alive
+from tests.support.mount.mounting import Mount, alive, find_keeper
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
@@ -39,8 +39,8 @@ def convert(value, code, name=""):
 
 class Etcd:
     def __init__(self):
-        self.where = f"127.0.0.1:{free_port()}"
-        self.mount = Mount(f"etcd={self.where}")
+        self.where, self.http = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+        self.mount = Mount(f"etcd={self.where},http={self.http}")
         self.connect = partial(http.client.HTTPConnection, self.where, timeout=30)
         self.kv, self.command = self.mount.mountpoint / "kv", ["etcdctl", f"--endpoints={self.where}"]
 
@@ -115,7 +115,7 @@ def test_keys_are_files(etcd):
     assert etcd.ctl("del", "a", "--prev-kv") == "1\na\nplain\n"
     assert "aspenfs: /etcdserverpb.Auth/AuthEnable is not supported" in etcd.ctl("auth", "enable")
     assert "127.0.0.1" in etcd.ctl("member", "list")
-    assert ", 3.5.0, " in etcd.ctl("endpoint", "status")
+    assert ", 3.5.24, " in etcd.ctl("endpoint", "status")
 
 
 def test_a_rename_wakes_a_watch_once_with_the_whole_value(etcd):
@@ -221,6 +221,41 @@ def test_a_watch_that_is_not_read_misses_nothing(etcd):
     assert list(seen.values()) == [revisions] * len(watches)
 
 
+def test_a_quiet_watch_gets_a_revision_that_outlasts_a_compaction(etcd):
+    with etcd.stream("watch", {"create_request": {"key": "quiet"}}) as responses:
+        assert next(responses)["created"]
+        etcd("kv/compaction", revision=(revision := etcd.put("elsewhere")))
+        assert int(next(responses)["header"]["revision"]) >= revision
+
+
+def test_renewals_that_arrive_together_share_a_commit(etcd):
+    leases = [etcd("lease/grant", TTL=ttl)["ID"] for ttl in (500, 600)]
+    with etcd.stream("lease/keepalive", *({"ID": one} for one in (leases[0], 7, -1, *leases))) as responses:
+        answers = list(responses)
+    assert [one.get("TTL") for one in answers] == ["500", None, None, "500", "600"]
+    assert len({one["header"]["revision"] for one in answers}) == 1
+
+
+def test_a_transaction_compares_many_keys(etcd):
+    revision = int(etcd("kv/txn", success=[put(f"wide/{one}") for one in range(70)])["header"]["revision"])
+    older = {
+        "key": "wide/",
+        "range_end": "wide0",
+        "target": "MOD",
+        "result": "LESS",
+        "mod_revision": revision + 1,
+    }
+    answers = [etcd("kv/txn", compare=[older], success=[put("wide/new")]) for _ in range(2)]
+    assert [set(one) for one in answers] == [{"header", "succeeded", "responses"}, {"header"}]
+
+
+def test_the_probes_answer(etcd):
+    for path, text in ("/readyz", "ok\n"), ("/livez?verbose", "[+]serializable_read ok\nok\n"):
+        with closing(etcd.connect()) as connection:
+            connection.request("GET", path)
+            assert connection.getresponse().read().decode() == text
+
+
 def test_a_lock_goes_to_the_oldest_contender_that_still_waits(etcd):
     held = etcd("lock/lock", name="lock")["key"]
     with etcd.post("lock/lock", {"name": "lock"}) as leaving:
@@ -246,15 +281,24 @@ def test_an_election_is_observed(etcd):
     assert etcd("election/proclaim", leader=leader)["message"] == "election: not leader"
 
 
-def test_the_server_is_restarted_and_ends_with_its_daemon(etcd):
+def test_the_server_is_restarted_and_clients_wait_for_the_next_daemon(etcd):
     etcd.mount.assert_healthy()
     os.kill(first := server_pid(etcd.mount), signal.SIGKILL)
     assert wait_for(lambda: not alive(first), 30)
     etcd.put("again")
     second = server_pid(etcd.mount)
-    etcd.mount.crash()
-    assert not alive(second)
-    etcd.put("again")
+    os.kill(keeper := find_keeper(etcd.mount.state), signal.SIGSTOP)  # so that no successor starts yet
+    with ExitStack() as stack:
+        try:
+            os.kill(etcd.mount.pid, signal.SIGKILL)
+            assert wait_for(lambda: not alive(second) and not alive(etcd.mount.pid), 30)
+            waiting = stack.enter_context(etcd.post("kv/put", {"key": "again"}))
+            web = stack.enter_context(closing(http.client.HTTPConnection(etcd.http, timeout=60)))
+            web.request("GET", "/v1/sys/init")
+        finally:
+            os.kill(keeper, signal.SIGCONT)
+        etcd.mount.await_successor()
+        assert waiting.getresponse().status == web.getresponse().status == 200
 
 
 POLICY = """

@@ -20,9 +20,14 @@ from aspenfs.features.etcd.service.locks import LockService
 from aspenfs.features.etcd.service.watches import watch
 from aspenfs.limits import LEASE_TTL_MS_MAX, MIB
 
-VERSION: Final = "3.5.0"  # of etcd's API; clients choose paths and features by it
+# Clients choose features by the version: Kubernetes relies on ordered progress from 3.5.13 on, and kubeadm
+# 1.34 asks for this release. 3.6 has methods and fields that are not served.
+VERSION: Final = "3.5.24"
+CLUSTER_VERSION: Final = "3.5.0"  # as in etcd, without the patch release
 REQUEST_BYTES_MAX: Final = 2 * MIB  # of a message, as in etcd; the store's own limits are lower
 _TTL_S_MIN: Final = 2  # a shorter lease is granted this long, as by etcd
+_RENEWALS_MAX: Final = 256  # of one stream in one commit
+_PROBE_S: Final = 3.0  # for a check of health: longer than an election takes
 _WITHOUT_TOKEN: Final = ("Authenticate", "AuthStatus")
 _WAITING: Final = ("Lock", "Campaign")
 _AGAIN_S: Final = 1.0  # after a recheck without a majority
@@ -49,6 +54,7 @@ class EtcdApi:
         self._link, self._url = link, url
         self.is_checked = url.startswith("https:")
         self._logins = CertificateLogins(link) if self.is_checked else None
+        self.call_count = 0  # under way, without streams and waits for locks
         keys = KeyService(link)
         locks = LockService(link, keys)
         self._handlers: dict[str, Callable[..., Any]] = {
@@ -79,6 +85,23 @@ class EtcdApi:
     def is_leaderless(self) -> bool:
         return self._link.lost_leader.is_set()
 
+    async def probe(self, check: str) -> str:
+        """Runs one check of /livez or /readyz. Returns why it has failed, or ""."""
+        try:
+            async with asyncio.timeout(_PROBE_S):
+                if check == "unsealed":
+                    is_sealed = self.is_checked and not await self._link.call("etcd.unsealed", {})
+                    return "this node is sealed, so it cannot check logins" if is_sealed else ""
+                is_local = check != "linearizable_read"
+                await self._handlers["Range"](pb.RangeRequest(key=b"\0", serializable=is_local))
+        except TimeoutError:
+            return "request timed out"
+        except errors.AspenError as error:
+            # A node that replaces its state is alive: restarting it would only delay that.
+            if not (check == "serializable_read" and isinstance(error, errors.Diverged)):
+                return type(error).__name__  # the caller has not logged in
+        return ""
+
     def caller(self, client: EtcdClient, token: str, *, needs_leader: bool) -> EtcdCaller:
         return EtcdCaller(self._link, self._logins, client, token, needs_leader=needs_leader)
 
@@ -94,6 +117,7 @@ class EtcdApi:
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Returns the response of a method that has one. Raises EtcdError."""
+        self.call_count += method not in _WAITING
         try:
             if method == "Authenticate":
                 token = await caller.log_in(request.name, request.password)
@@ -105,6 +129,8 @@ class EtcdApi:
             return await self._handlers[method](request)
         except errors.AspenError as error:
             raise translate(error) from None
+        finally:
+            self.call_count -= method not in _WAITING
 
     async def _contend(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Waits for a lock or an election. A caller that loses its rights meanwhile loses its place."""
@@ -117,7 +143,9 @@ class EtcdApi:
                 await asyncio.sleep(_AGAIN_S)
 
         confirm = partial(caller.check, needs, is_repeated=True)
-        return await _first_of(self._handlers[method](request, confirm), keep_checking())
+        return await _first_of(
+            self._handlers[method](request, confirm), keep_checking(), caller.stay_logged_in()
+        )
 
     async def stream(self, method: str, request: Any, send: Callable[[Any], Any], caller: EtcdCaller) -> None:
         """Awaits `send` for each response of a method that has a stream of them. Raises EtcdError.
@@ -142,7 +170,7 @@ class EtcdApi:
 
         works = [forward()]
         if self.is_checked:
-            works.append(caller.keep_checking(needs))
+            works += caller.keep_checking(needs), caller.stay_logged_in()
         if caller.needs_leader:
             works.append(require_leader())
         try:
@@ -176,13 +204,32 @@ class EtcdApi:
         return pb.HeaderResponse(header=self._link.header(revision))
 
     async def _keep_alive(self, requests: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
-        async for request in requests:
+        """Renews the leases that have arrived during one commit with the next one."""
+        arrived: asyncio.Queue[int | Exception | None] = asyncio.Queue(_RENEWALS_MAX)
+
+        async def read() -> None:
             try:
-                result = await self._call_for_lease("etcd.keepalive", request.ID)
-                header, ttl_s = self._link.header(result["revision"]), -(-result["ttl_ms"] // 1000)
-            except errors.LeaseNotFound:
-                header, ttl_s = await self._header(), 0
-            yield pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
+                async for request in requests:
+                    await arrived.put(request.ID)
+                await arrived.put(None)
+            except Exception as error:  # it is raised after the earlier renewals
+                await arrived.put(error)
+
+        reading = asyncio.create_task(read())
+        try:
+            while True:
+                batch = [await arrived.get(), *(arrived.get_nowait() for _ in range(arrived.qsize()))]
+                if leases := [one for one in batch if isinstance(one, int)]:
+                    result = await self._link.call("etcd.keepalive", {"leases": leases})
+                    header = self._link.header(result["revision"])
+                    for lease, ttl_ms in zip(leases, result["ttls_ms"], strict=True):
+                        yield pb.LeaseKeepAliveResponse(header=header, ID=lease, TTL=-(-ttl_ms // 1000))
+                if isinstance(last := batch[-1], Exception):
+                    raise last
+                if last is None:
+                    return
+        finally:
+            reading.cancel()
 
     async def _time_to_live(self, request: Any) -> Any:
         rows: list[list[bytes]] = []
@@ -209,10 +256,9 @@ class EtcdApi:
         if request.linearizable:
             await self._handlers["Range"](pb.RangeRequest(key=b"\0", count_only=True))
         header, view = await self._header(), self._link.view
+        urls = dict(await self._link.call("etcd.urls", {"url": self._url})) | {view["node"]: self._url}
         members = [
-            pb.Member(
-                ID=node, name=name, isLearner=learns, clientURLs=[self._url] if node == view["node"] else []
-            )
+            pb.Member(ID=node, name=name, isLearner=learns, clientURLs=[urls[node]] if node in urls else [])
             for node, name, learns in view["members"]
         ]
         return pb.MemberListResponse(header=header, members=members)

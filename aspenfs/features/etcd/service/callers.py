@@ -19,6 +19,7 @@ from aspenfs.lru import Lru
 TOKEN_USER: Final = "@token"  # the user whose password is a token; etcd's clients can only send passwords
 _NEEDS_MAX: Final = 5 * TXN_OPS_MAX  # in one check: a transaction's compares, and both branches with leases
 _RECHECK_S: Final = 2.0  # between two checks of a certificate
+_RELOGIN_S_MIN, _RELOGIN_S_MAX = 0.25, 600.0  # between two looks at a token, whose clock may be set meanwhile
 _CREDENTIAL_CHARS_MAX: Final = 8_192  # of a name, a password or a token
 _CERTIFICATES_BYTES_MAX: Final = 16 * MIB  # of the chains whose tokens are kept
 _REFUSALS: Final = (errors.AccessDenied, errors.InvalidArgument, errors.NotFound)
@@ -135,3 +136,18 @@ class EtcdCaller:
                 current = list({*needs, *self.lasting.values()})
                 for first in range(0, len(current) or 1, _NEEDS_MAX):
                     await self.check(current[first : first + _NEEDS_MAX], is_repeated=True)
+
+    async def stay_logged_in(self) -> None:
+        """Replaces the token of a login by password before each expiry, until cancelled. Any other token, and
+        one whose password has changed, is left to expire.
+        """
+        while self._token:
+            params = {"token": self._token, "remote": self._client.remote}
+            try:
+                self._token, pause_s = await self._link.call("etcd.relogin", params)
+            except _REFUSALS:
+                break
+            except errors.AspenError:
+                pause_s = _RELOGIN_S_MIN
+            await asyncio.sleep(min(max(pause_s, _RELOGIN_S_MIN), _RELOGIN_S_MAX))
+        await asyncio.Event().wait()

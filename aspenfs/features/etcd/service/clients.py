@@ -34,6 +34,7 @@ class EtcdClient:
     def __init__(self, remote: str, host: _Host, disconnect: Callable[[], object]) -> None:
         self.remote, self.host, self.disconnect = remote, host, disconnect
         self.certificates: tuple[bytes, ...] = ()
+        self.is_new = True  # its first request is still to be served
         self.attempt, self.authenticated = asyncio.Lock(), asyncio.Event()
 
     @property

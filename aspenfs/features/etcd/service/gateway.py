@@ -1,4 +1,4 @@
-"""Serves etcd's JSON gateway on one HTTP/1.1 connection: POST /v3/METHOD, GET /version and GET /health.
+"""Serves etcd's JSON gateway on one HTTP/1.1 connection: POST /v3/METHOD, the version and health checks.
 
 Messages have protobuf's JSON form with the API's own field names. A stream of requests is the JSON values of
 the body, and a stream of responses has one line for each.
@@ -7,9 +7,10 @@ the body, and a stream of responses has one line for each.
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
+from urllib.parse import parse_qs
 
 import h11
 from google.protobuf import json_format
@@ -17,7 +18,7 @@ from google.protobuf import json_format
 from aspenfs.features.etcd.core.allowance import ANONYMOUS_BYTES_MAX
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
-from aspenfs.features.etcd.service.api import REQUEST_BYTES_MAX, VERSION, EtcdApi
+from aspenfs.features.etcd.service.api import CLUSTER_VERSION, REQUEST_BYTES_MAX, VERSION, EtcdApi
 from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.clients import EtcdClient
 
@@ -43,8 +44,16 @@ _PATHS: Final = {method.gateway_path: name for name, method in METHODS.items()} 
     "kv/lease/leases": "LeaseLeases",
 }
 _ROUTES: Final = {f"/{v3}/{path}".encode(): name for v3 in ("v3", "v3beta") for path, name in _PATHS.items()}
+_CHECKS: Final = {
+    "livez": ("serializable_read",),
+    "readyz": ("data_corruption", "serializable_read", "linearizable_read", "unsealed"),
+}
+_PROBES: Final = {f"/{probe}".encode(): checks for probe, checks in _CHECKS.items()} | {
+    f"/{probe}/{check}".encode(): (check,) for probe, checks in _CHECKS.items() for check in checks
+}
 _PLAIN_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
 _JSON: Final = ("content-type", "application/json")
+_TEXT: Final = ("content-type", "text/plain; charset=utf-8")
 
 T = TypeVar("T")
 
@@ -145,12 +154,13 @@ class GatewayConnection:
         return bytes(body)
 
     async def _send(self, *events: Any) -> None:
+        self._client.is_new = False
         self._writer.write(b"".join(self._http.send(event) or b"" for event in events))
         await self._writer.drain()
 
     async def _respond(self, status: int, fields: Any) -> None:
-        body = _encode(fields)
-        head = h11.Response(status_code=status, headers=[_JSON, ("content-length", str(len(body)))])
+        body, kind = (fields.encode(), _TEXT) if isinstance(fields, str) else (_encode(fields), _JSON)
+        head = h11.Response(status_code=status, headers=[kind, ("content-length", str(len(body)))])
         await self._send(head, h11.Data(body), h11.EndOfMessage())
 
     async def _answer(self, request: h11.Request) -> None:
@@ -160,9 +170,11 @@ class GatewayConnection:
         if request.method == b"GET" and path in (b"/version", b"/health"):
             await self._body()
             if path == b"/version":
-                return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": VERSION})
+                return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION})
             status, word = (503, "false") if api.is_leaderless else (200, "true")
             return await self._respond(status, {"health": word})
+        if request.method == b"GET" and path in _PROBES:
+            return await self._probe(_PROBES[path], request.target.partition(b"?")[2].decode("latin-1"))
         if request.method != b"POST" or path not in _ROUTES:
             raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
         name, needs_leader = _ROUTES[path], headers.get(b"grpc-metadata-hasleader") == b"true"
@@ -180,6 +192,17 @@ class GatewayConnection:
         call = api.call(name, message, caller)
         may_wait = name in ("Lock", "Campaign")
         return await self._respond(200, _fields(await (self._while_connected(call) if may_wait else call)))
+
+    async def _probe(self, checks: Sequence[str], query: str) -> None:
+        await self._body()
+        options = parse_qs(query, keep_blank_values=True)
+        causes = {one: await self._api.probe(one) for one in checks if one not in options.get("exclude", ())}
+        lines = "".join(
+            f"[-]{one} failed: {why}\n" if why else f"[+]{one} ok\n" for one, why in causes.items()
+        )
+        if any(causes.values()):
+            return await self._respond(503, lines)
+        return await self._respond(200, f"{lines}ok\n" if "verbose" in options else "ok\n")
 
     async def _stream(self, name: str, request: Any, caller: EtcdCaller) -> None:
         async def send(fields: Any) -> None:

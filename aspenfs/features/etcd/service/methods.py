@@ -5,6 +5,7 @@ None is ordered, because the requests of many clients share a connection.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -12,6 +13,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, ItemSubscription
+from aspenfs.features.etcd.service import client_urls
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
@@ -38,6 +40,7 @@ def etcd_commands(resources: Resources) -> dict[str, Command]:
         "etcd.keepalive": Command(methods.keepalive, small=True),
         "etcd.revoke": Command(methods.revoke, small=True),
         "etcd.lease": Command(methods.lease),
+        "etcd.urls": Command(methods.urls, small=True),
         "etcd.view": Command(methods.view, small=True),
     }
 
@@ -137,7 +140,7 @@ class _Methods:
     async def watch(self, call: Call) -> ItemSubscription:
         """Sends the current revision, and then items like those of `kv.watch` with progress.
 
-        Without `progress`, only a compaction is reported, so that the watch can always be resumed.
+        Without `progress`, it is reported only when the `horizon` of the history moves, which it includes.
 
         An event is a pair: the new row, and with `previous` the replaced one, else an empty list.
         """
@@ -163,8 +166,26 @@ class _Methods:
         return {"lease": lease, "revision": await self._committed()}
 
     async def keepalive(self, call: Call) -> Any:
-        ttl_ms = await self._store.lease_keepalive(call.params["lease"])
-        return {"ttl_ms": ttl_ms, "revision": await self._committed()}
+        """Renews `leases` at once, so that they share a commit. The TTL of one that has expired is 0."""
+        ttls_ms, failures = dict.fromkeys(call.params["leases"], 0), []
+
+        async def renew(lease: int) -> None:
+            try:
+                with suppress(errors.LeaseNotFound):
+                    ttls_ms[lease] = await self._store.lease_keepalive(lease)
+            except errors.AspenError as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for lease in ttls_ms:
+                if lease > 0:
+                    nursery.start_soon(renew, lease)
+        if failures:
+            raise failures[0]
+        return {
+            "ttls_ms": [ttls_ms[one] for one in call.params["leases"]],
+            "revision": await self._committed(),
+        }
 
     async def revoke(self, call: Call) -> int:
         await self._store.lease_revoke((await self._users_lease(call)).lease)
@@ -192,6 +213,10 @@ class _Methods:
             raise errors.LeaseNotFound(f"lease {lease}")
         return leases.require(state, lease)
 
+    async def urls(self, call: Call) -> Any:
+        """Returns pairs of a member and its client URL, for the clients of this node's `url`."""
+        return list(client_urls.usable(self._store, call.params["url"]))
+
     async def view(self, call: Call) -> Any:
         """Returns the cluster as this node sees it, without waiting for any other node."""
         store, view = self._store, self._resources.view()
@@ -218,7 +243,10 @@ class _Events(KeyChanges):
     def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool) -> None:
         super().__init__(store, start, end, reports=True, is_periodic=progress)
         self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
-        self._consensus = store.consensus
+        self._consensus, self._engine = store.consensus, store.engine
+
+    def _progress(self, revision: int) -> dict[str, Any]:
+        return super()._progress(revision) | {"horizon": self._engine.horizon}
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
         self._consensus.request_commits()  # more events are likely, and the leader might defer them

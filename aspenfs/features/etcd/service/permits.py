@@ -24,6 +24,8 @@ def permit_commands(resources: Resources) -> dict[str, Command]:
     secrets = resources.part(AccessCore)
     return {
         "etcd.login": Command(partial(_login, secrets), small=True),
+        "etcd.relogin": Command(partial(_relogin, secrets), small=True),
+        "etcd.unsealed": Command(partial(_is_unsealed, secrets), small=True),
         "etcd.certificate": Command(partial(_certificate, secrets), small=True),
         "etcd.permit": Command(partial(_permit, secrets, resources.store), small=True),
         "etcd.recheck": Command(partial(_await_recheck, secrets), small=True),
@@ -43,10 +45,19 @@ async def _await_recheck(secrets: AccessCore, call: Call) -> None:
 async def _login(secrets: AccessCore, call: Call) -> Any:
     """Returns a new token for a name and a password. The engine limits and audits the attempts."""
     params = call.params
-    caller, path = CallerCredentials(remote=params["remote"]), f"auth/userpass/login/{params['name']}"
+    caller = CallerCredentials(remote=params["remote"], stays_logged_in=True)
+    path = f"auth/userpass/login/{params['name']}"
     response = await secrets.request(caller, SecretsOperation.UPDATE, path, {"password": params["password"]})
     assert response.auth is not None
     return response.auth["client_token"]
+
+
+async def _relogin(secrets: AccessCore, call: Call) -> tuple[str, float]:
+    return await secrets.stay_logged_in(call.params["token"], call.params["remote"])
+
+
+async def _is_unsealed(secrets: AccessCore, call: Call) -> bool:
+    return secrets.seal.is_open
 
 
 async def _certificate(secrets: AccessCore, call: Call) -> Any:

@@ -1,8 +1,8 @@
-"""The process that serves etcd's API: `python -m MODULE DESCRIPTOR CONTROL_SOCKET [CERTIFICATE KEY]`.
+"""The process that serves etcd's API: `python -m MODULE DESCRIPTOR CONTROL_SOCKET URL [CERTIFICATE KEY]`.
 
 It accepts the connections of the listening socket that it inherits. One that begins like HTTP/2 is relayed to
 grpcio, which cannot take over a connection and so listens on a socket of its own. Any other is the gateway's.
-The process ends with its stdin.
+The process exits when its stdin closes. After a byte there, it stops accepting, and exits once it is idle.
 """
 
 import asyncio
@@ -15,7 +15,6 @@ from asyncio import sslproto
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +34,8 @@ _HTTP2: Final = b"PRI"  # how its preface begins
 _FIRST_BYTES_S: Final = 10  # a client that sends nothing this long is disconnected
 _TOKEN_S: Final = 5  # after its allowance is spent, an anonymous client is disconnected this much later
 _ACCEPT_PAUSE_S: Final = 0.1  # after an error, such as a lack of descriptors
+_FIRST_CALL_S: Final = 1.0  # for so long, a new connection keeps the process from being idle
+_FLUSH_S: Final = 0.02  # for the last responses to pass grpcio and the relay
 _TLS_BUFFER_BYTES: Final = 32_768
 _CONNECTIONS_MAX: Final = 4_096  # each may take three descriptors; further ones are closed
 _MEMORY_BYTES_MAX: Final = 2 << 30  # grpcio has no bound on the requests that it receives at once
@@ -79,6 +80,7 @@ class _GrpcHandlers:
                     request = (parse(one) async for one in received)
                 else:
                     request = parse(await context.read() if takes_stream else received)
+                client.is_new = False
                 if method.streams_responses:
                     return await api.stream(name, request, context.write, caller)
                 return await api.call(name, request, caller)
@@ -201,12 +203,26 @@ class _Front:
         self.relayed: dict[str, EtcdClient] = {}
         self._clients = EtcdClients(descriptors.connections_max(_CONNECTIONS_MAX), is_checked=api.is_checked)
         self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
+        self._recent: set[EtcdClient] = set()
+        self._is_draining, self._has_work = False, asyncio.Event()
+
+    def drain(self) -> None:
+        self._is_draining = True
+        self._has_work.set()
 
     async def run(self, listener: socket.socket, grpc_path: str) -> None:
+        """Accepts connections until `drain`, and then ends the process between two calls."""
+        loop = asyncio.get_running_loop()
         listener.setblocking(False)
-        while True:
+        while not self._is_draining:
             try:
-                accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+                accepted, address = listener.accept()
+            except BlockingIOError:  # cancelling `sock_accept` could lose a connection
+                self._has_work.clear()
+                loop.add_reader(listener, self._has_work.set)
+                await self._has_work.wait()
+                loop.remove_reader(listener)
+                continue
             except OSError:
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
@@ -214,8 +230,17 @@ class _Front:
             if client is None:
                 accepted.close()
             else:
+                self._recent.add(client)
+                loop.call_later(_FIRST_CALL_S, self._recent.discard, client)
                 self._tasks[accepted] = asyncio.create_task(self._serve(accepted, client, grpc_path))
-            await asyncio.sleep(0)  # `sock_accept` lets no other task run while connections wait
+            await asyncio.sleep(0)  # other tasks must run while connections wait
+        was_idle = False
+        while True:
+            is_idle = not (self._api.call_count or any(client.is_new for client in self._recent))
+            if is_idle and was_idle:
+                os._exit(0)
+            was_idle = is_idle
+            await asyncio.sleep(_FLUSH_S)
 
     def _end(self, accepted: socket.socket) -> None:
         if task := self._tasks.get(accepted):
@@ -241,6 +266,7 @@ class _Front:
             if opening.transport is not None:  # closing TLS waits for the client
                 (opening.transport.abort if client.is_anonymous else opening.transport.close)()
             self._clients.remove(client)
+            self._recent.discard(client)
             del self._tasks[accepted]
 
     async def _gateway(self, opening: _Opening, client: EtcdClient) -> None:
@@ -293,22 +319,22 @@ def _tls_context(certificate: str, key: str) -> Any:
     )
 
 
-def _url(listener: socket.socket, scheme: str) -> str:
-    host, port = listener.getsockname()[:2]
-    if ip_address(host).is_unspecified:
-        host = socket.gethostname()
-    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
-
-
-async def _serve(listener: socket.socket, control_socket: str, tls: Sequence[str]) -> None:
+async def _serve(listener: socket.socket, control_socket: str, url: str, tls: Sequence[str]) -> None:
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), os._exit, 0)
     link = DaemonLink(control_socket)
     await link.refresh_view()
-    api = EtcdApi(link, _url(listener, "https" if tls else "http"))
+    api = EtcdApi(link, url)
     front = _Front(api, _tls_context(*tls) if tls else None)
     server = grpc.aio.server(handlers=[_GrpcHandlers(api, front.relayed)], options=_GRPC_OPTIONS)
     grpc_path = _listen_privately(server, os.path.dirname(control_socket))
     await server.start()
+
+    def read_order() -> None:
+        if not os.read(sys.stdin.fileno(), 1):
+            os._exit(0)
+        front.drain()
+
+    asyncio.get_running_loop().add_reader(sys.stdin.fileno(), read_order)
     await asyncio.gather(link.follow_view(), front.run(listener, grpc_path))
 
 
@@ -316,4 +342,4 @@ if __name__ == "__main__":
     logging.basicConfig(format="%(asctime)s %(levelname)s etcd: %(message)s")
     with suppress(ValueError):  # the limit is lower already
         resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY_BYTES_MAX, _MEMORY_BYTES_MAX))
-    asyncio.run(_serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2], sys.argv[3:]))
+    asyncio.run(_serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2], sys.argv[3], sys.argv[4:]))

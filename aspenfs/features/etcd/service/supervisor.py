@@ -9,6 +9,7 @@ import logging
 import socket
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,25 +17,38 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.peers import addresses
+from aspenfs.features.etcd.service import client_urls
+from aspenfs.features.resources import TcpPorts
 from aspenfs.host import children, python_child
 from aspenfs.host.paths import StateDirectory
+from aspenfs.host.ports import Ports
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.web.certificate import ReloadingCertificate
 
 log = logging.getLogger(__name__)
 
-_BACKLOG: Final = 4_096
 _RELEASE_S: Final = 2.0  # in which the process of a daemon that has crashed gives up the address
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 10.0  # before a restart; it doubles while processes end early
 _STEADY_S: Final = 10.0  # a process that has run this long did not end early
 
 
 class EtcdSupervisor:
-    def __init__(self, where: str, tls: Sequence[str], directory: Path) -> None:
+    def __init__(
+        self,
+        where: str,
+        tls: Sequence[str],
+        directory: Path,
+        ports: TcpPorts | None = None,
+        advertised: str | None = None,
+    ) -> None:
         self._where, self._control_socket = where, StateDirectory(directory).control_socket
-        self._tls = tls
+        self._tls, self._ports = tls, ports or Ports()
+        self._advertised, self.url = advertised, ""  # it is known once `listening` is set
+        self._process: trio.Process | None = None
+        self._draining = trio.Event()
+        self._ports.drains.append(self._drain)
         self._failure = ""  # why no process runs
-        self._listening = trio.Event()
+        self.listening = trio.Event()
 
     async def listen(self) -> None:
         """Binds the address. Raises Busy if that fails, and InvalidArgument for a bad certificate."""
@@ -46,10 +60,11 @@ class EtcdSupervisor:
         deadline = trio.current_time() + _RELEASE_S
         while True:
             try:
-                self._listener = socket.create_server(
-                    (host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=both
-                )
-                self._listening.set()
+                self._listener: socket.socket = self._ports.bind([(family, (host, port))], dualstack=both)[0]
+                bound = self._listener.getsockname()
+                shown = addresses.parse_tcp(self._advertised) if self._advertised else bound
+                self.url = client_urls.url_of(shown[0], shown[1], has_tls=bool(self._tls))
+                self.listening.set()
                 return
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or trio.current_time() > deadline:
@@ -59,14 +74,17 @@ class EtcdSupervisor:
     async def run(self) -> None:
         """Starts the process whenever it has ended. When cancelled, kills it and gives up the address."""
         pause_s = _PAUSE_S_MIN
-        await self._listening.wait()
+        await self.listening.wait()
         with self._listener:
-            while True:
+            while not self._draining.is_set():
                 began = trio.current_time()
                 try:
                     self._failure = f"its process ended with status {await self._run_process()}"
                 except (OSError, errors.Unavailable) as error:
                     self._failure = f"its process cannot start: {error}"
+                if self._draining.is_set():
+                    self._failure = ""
+                    return
                 log.warning("etcd: %s", self._failure)
                 is_early = trio.current_time() - began < _STEADY_S
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX) if is_early else _PAUSE_S_MIN
@@ -74,15 +92,23 @@ class EtcdSupervisor:
 
     async def _run_process(self) -> int:
         descriptor = self._listener.fileno()
-        arguments = descriptor, self._control_socket, *self._tls
+        arguments = descriptor, self._control_socket, self.url, *self._tls
         child = python_child.prepare(f"{__package__}.process", *arguments, variables=["GRPC_"])
         # The process exits when its stdin closes, also after a crash of the daemon.
         process = await children.start(**child, stdin=subprocess.PIPE, pass_fds=[descriptor])
-        self._failure = ""
+        self._process, self._failure = process, ""
         try:
             return await process.wait()
         finally:
             await children.end(process)
+
+    async def _drain(self) -> None:
+        """Has the process stop accepting, and exit when it has answered its calls."""
+        self._draining.set()
+        if self._process is not None and self._process.stdin is not None:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await self._process.stdin.send_all(b"\n")
+            await self._process.wait()
 
     def problems(self) -> Sequence[ClusterProblem]:
         if not self._failure:

@@ -2,6 +2,9 @@
 
 While a client does not read, the watches of its stream pause. They continue from the history when it has
 read what was queued, so a slow client costs bounded memory and misses nothing.
+
+A client resumes a watch at the last revision that it was sent. So no report of progress is below an earlier
+response, and a quiet watch gets one unasked before that revision is compacted.
 """
 
 import asyncio
@@ -49,6 +52,9 @@ class _Stream:
         self.link, self._caller = link, caller
         self.watches: dict[int, _Watch] = {}
         self.paused: list[_Watch] = []
+        # While a report of progress waits for some watches, the others are held at the revision `reached`.
+        self.held: list[_Watch] | None = None
+        self.reached = 0  # the highest revision that was sent, or that a report is about to name
         self._next_id = 0
         self._queue: deque[tuple[Any, int]] = deque()
         self._queued_bytes = 0
@@ -66,6 +72,7 @@ class _Stream:
         size = response.ByteSize() + _RESPONSE_BYTES
         self._queue.append((response, size))
         self._queued_bytes += size
+        self.reached = max(self.reached, revision)
         self._has_news.set()
 
     def fail(self, error: Exception) -> None:
@@ -150,22 +157,34 @@ class _Stream:
             ended.stop()
             if self._caller is not None:
                 del self._caller.lasting[number]
-            if ended in self.paused:
-                self.paused.remove(ended)
+            for waiting in self.paused, self.held or []:
+                if ended in waiting:
+                    waiting.remove(ended)
             self.send(self.link.view["revision"], number, canceled=True, **fields)
 
     async def _report_progress(self) -> None:
-        """Reports the current revision, as soon as every watch has sent its events up to it."""
+        """Reports the current revision, as soon as every watch has sent its events up to it.
+
+        As in etcd, there is no report while a watch begins after that revision, as on a member that lags.
+        """
         try:
             while self._wants_progress:
                 self._wants_progress = False
                 revision = (await self.link.refresh_view())["revision"]
-                while behind := [one for one in self.watches.values() if one.position < revision]:
+                self.reached, self.held = max(self.reached, revision), []
+                while behind := [one for one in self.watches.values() if one.position < self.reached]:
                     for one in behind:
+                        if one in self.held:  # another response has raised `reached`
+                            self.held.remove(one)
+                            one.start()
                         await one.skip_unchanged()
-                    if any(one.position < revision for one in behind):
+                    if any(one.position < self.reached for one in behind):
                         await asyncio.sleep(_CATCH_UP_S)
-                self.send(revision, _NO_WATCH)
+                if all(one.told <= self.reached for one in self.watches.values()):
+                    self.send(self.reached, _NO_WATCH)
+                held, self.held = self.held, None
+                for one in held:
+                    one.start()
         except errors.AspenError as error:
             self.fail(error)
 
@@ -176,6 +195,7 @@ class _Watch:
     def __init__(self, stream: _Stream, number: int, keys: dict[str, Any], request: Any) -> None:
         self._stream, self._number, self._keys, self._request = stream, number, keys, request
         self.position: int = request.start_revision - 1  # -1 until the daemon has named the current revision
+        self.told = self.position  # the revision after which its client would resume it
         self.created = asyncio.Event()
         self.stop: Callable[[], None] = lambda: None
         self._events: list[Any] = []  # of a revision that has not arrived completely
@@ -201,14 +221,26 @@ class _Watch:
             self._end(protocol.decode_error(message["error"]))
         elif isinstance(item, int):
             if not self.created.is_set():
-                self.position = item if self.position < 0 else self.position
+                self.told = self.position = item if self.position < 0 else self.position
                 stream.send(item, self._number, created=True)
                 self.created.set()
         elif stream.is_full:
             self.stop()
             stream.paused.append(self)
+        elif not item["events"]:
+            self._advance(item["revision"], item["horizon"])
+        elif stream.held is not None and item["revision"] > stream.reached:
+            self.stop()
+            self.position = item["revision"] - 1
+            stream.held.append(self)
         else:
             self._take(item["revision"], item["events"], is_last=item["last"])
+
+    def _advance(self, revision: int, horizon: int) -> None:
+        self.position = max(self.position, revision)
+        if self._request.progress_notify or self.told < horizon:
+            self.told = self.position
+            self._stream.send(self.position, self._number)
 
     def _take(self, revision: int, pairs: list[tuple[Row, Row]], *, is_last: bool) -> None:
         for row, previous in pairs:
@@ -222,7 +254,8 @@ class _Watch:
             return
         self.position = max(self.position, revision)
         events, self._events = self._events, []
-        if events or (not pairs and self._request.progress_notify):
+        if events:
+            self.told = revision
             *fragments, last = _fragments(events) if self._request.fragment else [events]
             for fragment in fragments:
                 self._stream.send(revision, self._number, events=fragment, fragment=True)
