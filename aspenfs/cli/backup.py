@@ -27,7 +27,7 @@ from aspenfs.backup.format import BackupHeader, BackupTrailer
 from aspenfs.backup.verification import BackupProgress, BackupVerifier, Readable, read
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.amounts import RETENTION
-from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
@@ -87,20 +87,12 @@ class _FileArgument(click.Argument):
         return super().get_usage_pieces(ctx) if self in ctx.command.params else []
 
 
-class _BackupCommand(click.Group):
+class _BackupCommand(LazyGroup):
     """A command that takes a FILE, unless its first word is the subcommand `schedule`."""
 
     allow_extra_args, allow_interspersed_args = False, True
     parse_args, invoke = click.Command.parse_args, click.Command.invoke
     collect_usage_pieces = click.Command.collect_usage_pieces
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return ["schedule"]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        from aspenfs.cli.backup_schedule import schedule
-
-        return schedule if cmd_name == "schedule" else None
 
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
@@ -113,6 +105,7 @@ class _BackupCommand(click.Group):
 
 @click.command(
     cls=_BackupCommand,
+    table={"schedule": ("aspenfs.cli.backup_schedule", "schedule", "Take encrypted backups every night.")},
     no_args_is_help=False,
     epilog=f"""\b
 Examples:

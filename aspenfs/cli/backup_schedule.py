@@ -94,7 +94,7 @@ def schedule(
         if off:
             backup_timer.remove(state)  # also for a node that is gone
         if run or changes or (off and state.exists()):
-            with _locked(state), ProgressReporter(quiet=as_json) as reporter:
+            with _locked(state), ProgressReporter(quiet=as_json or not os.isatty(2)) as reporter:
                 if off:
                     identity.remove_file(state / schedule_file.FILE_NAME)
                 elif run:
