@@ -12,6 +12,7 @@ import signal
 import stat
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -28,7 +29,9 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.container import MOUNTED, Container
 from tests.support.mount.differential import Differential
 from tests.support.mount.fleets import Fleet, catch_up, catch_up_nth, exporting_cluster
+from tests.support.mount.scripts import ORPHANS_S, orphans
 from tests.support.sizes import sized
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
@@ -47,6 +50,7 @@ LAYOUTS: Final = (
     "3 m1 c1 c3 strict",
     "3 m1 c1 c3 subtree",
 )
+MORE_ROUNDS: Final = ("1 m1 c1 c1", "3 m2 c1 c2")  # the others keep the usual sizes with --long
 USUAL: Final = {
     "1 m1 c1 c1": "every_kind|random_calls|lock_file|closed_anywhere|sqlite|one_name_at_once|inside_a",
 }
@@ -62,7 +66,7 @@ ONLY: Final = {
     "count_under|do_not_hang|git_in_one|after_its_name_went": "1 c1 c1 m1|3 m2 c1 c2",
     "every_kind_of_change|after_a_change_elsewhere": "(?!.*strict).*",  # they test caches, and it has none
     "inside_a_client|large_directory": "1 m1 c1 c1|3 m2 c1 c2",
-    "more_names_than_a_member_records": "1 m1 c1 c1",
+    "more_names_than_a_member_records|free_their_space": "1 m1 c1 c1",
 }
 globals().update(
     (name, test)
@@ -107,8 +111,10 @@ def fleet(clusters: dict[int, Cluster], request: pytest.FixtureRequest) -> Itera
 
 
 @pytest.fixture
-def cluster(fleet: Fleet) -> Iterator[Fleet]:
+def cluster(fleet: Fleet, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
     """The fleet, with a deadline for this test; afterwards it is mended and emptied."""
+    if request.node.callspec.params["fleet"] not in MORE_ROUNDS:
+        monkeypatch.delenv("ASPEN_TEST_LONG", raising=False)
     fleet.extend()
     yield fleet
     fleet.extend()
@@ -234,6 +240,20 @@ def test_hosts_that_create_one_name_at_once_all_get_that_file(cluster: Fleet, tr
         paths = [host.mountpoint / tree / str(number) for host in cluster]
         cases_coherence.at_once(*(partial(append, path) for path in paths))
         assert [path.read_text() for path in paths] == ["xxx"] * 3
+
+
+def test_files_that_a_client_has_just_read_free_their_space_when_removed(cluster: Fleet) -> None:
+    """A client reports such closes with its pings, so the removals are spread over the time between two."""
+    member, client = cluster.members[1], cluster.clients[0]
+    there, here = ([host.mountpoint / f"files/{n}" for n in range(40)] for host in (member, client))
+    for number in range(40):
+        there[number].write_text("x")
+        here[number].stat()  # from now on it counts as unused, and after a second the client may forget it
+        if number >= 8:
+            assert here[number - 8].read_text() == "x"
+            there[number - 8].unlink()
+        time.sleep(0.1)
+    assert wait_for(lambda: orphans(member) == 0, ORPHANS_S)
 
 
 # --- large directories ---

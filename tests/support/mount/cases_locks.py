@@ -25,7 +25,6 @@ PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
 TIMES = sized(15, long=1000)  # of each host
 # The mounts of a test that takes too long are aborted, so it extends its deadline after each part.
 PARTS = sized(1, long=5)
-TRANSACTIONS = sized(6, long=10)  # of each host in each part
 GONE_S = SESSION_TTL_MS / 1000  # after which others get the locks of a host that is gone
 SPARE_S = 10.0  # to notice that, and for the start of programs on a busy machine
 
@@ -91,13 +90,14 @@ def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:
     tables = "create table counter (n); insert into counter values (0); create table log (x)"
     make = f"import sqlite3; sqlite3.connect('files/db').executescript('{tables}')"
     cluster[1].sh(f'{sys.executable} -c "{make}"')
-    for _ in range(PARTS):
+    parts, transactions = sized(1, long=5), sized(6, long=10)  # of each host in each part
+    for _ in range(parts):
         cluster.extend()
-        everywhere(cluster, "sqlite", "files/db", str(TRANSACTIONS))
+        everywhere(cluster, "sqlite", "files/db", str(transactions))
     queries = "'select n from counter', 'select count(*) from log', 'pragma integrity_check'"
     shown = f"*[c.execute(query).fetchone()[0] for query in ({queries})]"
     look = f"import sqlite3; c = sqlite3.connect('files/db'); print({shown})"
-    total = len(cluster) * PARTS * TRANSACTIONS
+    total = len(cluster) * parts * transactions
     for node in cluster:
         assert node.sh(f'{sys.executable} -c "{look}"') == f"{total} {total} ok\n"
 
