@@ -88,7 +88,8 @@ def test_a_backup_that_the_disk_has_damaged_replaces_nothing(host):
             file.write(bytes(20))
 
     host("--keep 1")
-    with patch.object(backup, "sync_directory", damage):
+    # With small pieces, as in a large backup, opening the file does not reach the damage.
+    with patch.object(backup, "sync_directory", damage), patch("aspenfs.backup.encoding.MIB", 4096):
         host("--run", 1)
     assert (host.names(), len(host.reported)) == ({OLD.format(1)}, 1)
     assert "damaged" in schedule.read(host.state).failure
