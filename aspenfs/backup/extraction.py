@@ -100,8 +100,8 @@ def _temporary_state() -> Iterator[StateDb]:
         with closing(state):
             yield state
     except (errors.NoSpace, sqlite3.OperationalError) as error:
-        advice = "set TMPDIR to a directory with more room"
-        raise OSError(errno.ENOSPC, f"no room for temporary files ({error}); {advice}") from error
+        advice = "set TMPDIR to a directory with more space"
+        raise OSError(errno.ENOSPC, f"no space for temporary files ({error}); {advice}") from error
 
 
 def list_path(file: Readable, name: str, names: Sequence[bytes], progress: Progress) -> Iterator[Entry]:

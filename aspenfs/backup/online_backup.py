@@ -143,7 +143,7 @@ class OnlineBackup:
             raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
         until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000
         if self.is_running:
-            raise errors.Busy("a backup is under way; wait for its end")
+            raise errors.Busy("a backup is under way; wait for it to finish")
         self._needed_above = b""
         try:
             run = _Run(self._source, call.item, self._release_up_to, skip_damaged, until_ns)

@@ -107,7 +107,7 @@ class BackupVerifier:
             self._header = fmt.unpack_header(frame, self._reader.name)
             self._contents.header(self._header)
         elif self._end is not None:
-            raise self._corrupt(at, "a frame behind the end")
+            raise self._corrupt(at, "a frame after the end")
         elif kind == BackupFrameKind.ROWS and not self._last_chunk:
             self._take_rows(frame, bool(self._header.kept_until_ns))
         elif kind == BackupFrameKind.CHUNK:

@@ -219,8 +219,8 @@ class ChunksControl:
         ]
         if small:
             raise errors.TooLarge(
-                f"every host needs room for {needed // MIB:,} MiB of objects, but {', '.join(small)}; "
-                "make room, or use --force if much of that is deleted data"
+                f"every host needs space for {needed // MIB:,} MiB of objects, but {', '.join(small)}; "
+                "free some space, or use --force if much of that is deleted data"
             )
 
     async def _room(self, sender: int, body: object) -> int:

@@ -43,11 +43,11 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "restart": (
         "aspenfs.cli.restart",
         "restart",
-        "Replace the daemon, while programs go on using the mount.",
+        "Replace the daemon, while programs keep using the mount.",
     ),
     "restore": ("aspenfs.cli.restore", "restore", "Restore a cluster, or one path, from a backup."),
     "setup": ("aspenfs.cli.setup.command", "setup", "Set this host up for production: boot, secrets, HTTPS."),
-    "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a loss of power."),
+    "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a power loss."),
     "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
     "ticket": ("aspenfs.cli.ticket", "ticket", "Tickets for new members: create, list, revoke."),
     "version": (__name__, "version", "Print the installed version."),

@@ -48,8 +48,8 @@ Examples:
 
 \b
 `echo` is built into the shell, so other users see the token in no command line.
-A client that logs in reads its proof anew for each login, except from standard input.
-umount DIR, or fusermount3 -u DIR for a user, ends the mount.
+A client that logs in reads its proof again for each login, except from standard input.
+umount DIR, or fusermount3 -u DIR for a user, unmounts it.
 With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
 
 {EXIT_CODES_HELP}"""

@@ -154,7 +154,7 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
         again = mount_line(found.name, directory, mountpoint)
         raise Failure(
             f"{path} holds node {found.node_id} of the cluster {found.name!r} already: nothing was changed",
-            advice=f"`aspen status` tells whether it is mounted; {again} mounts it; "
+            advice=f"`aspen status` shows whether it is mounted; {again} mounts it; "
             "aspen ticket create lets others join; another node needs another --state-dir",
             name="AlreadyExists",
         )
@@ -163,7 +163,7 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
     if remains and not (begun and joining):
         advice = "move them away, or name another --state-dir"
         if begun:
-            advice = f"a join was killed here: the same `aspen join` again ends it; else {advice}"
+            advice = f"a join was killed here: the same `aspen join` again completes it; else {advice}"
         raise Failure(
             f"{path} has remains of a node ({', '.join(remains)}), but no identity",
             advice=advice,

@@ -22,7 +22,7 @@ def ca() -> None:
 @ca.command(
     epilog=f"""\b
 Do so when a voter's disk may have been read by others, or its key is old. Run it on a voter. It may be
-interrupted at any point and run again: it goes on where it was.
+interrupted at any point and run again: it resumes where it stopped.
 Tickets that were made before are of no use afterwards. Connected clients learn the new CA. The others
 need a new line, unless they connect within --overlap; give none after a theft.
 
@@ -37,7 +37,7 @@ need a new line, unless they connect within --overlap; give none after a theft.
 @json_option
 @click.pass_obj
 def rotate(settings: GlobalOptions, overlap_s: int | None, as_json: bool) -> None:
-    """Replace the CA's key and all certificates, while everything goes on.
+    """Replace the CA's key and all certificates, without downtime.
 
     Waits until every member trusts the new CA, then until every one has a certificate of it: a member that
     is down holds it up. `aspen member remove` those that will not come back.

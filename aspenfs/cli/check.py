@@ -32,7 +32,7 @@ keys are gone, lost bytes of a file stay EIO, a lost inode is root's, with mode 
 With --cluster --json: {{"clean", "index", "digest", "members": [{{"name", "id", "digest", "differs",
 "cause"}}]}}.
 "digest" is what a majority of the voters has, null if none has one and the same; "cause": why a member
-told nothing. A member that differs from a majority serves nothing until it has fetched the state anew.
+sent nothing. A member that differs from a majority serves nothing until it has fetched the state again.
 
 \b
 With an object store, both online checks download and verify every object, upload damaged chunks again if a
@@ -45,7 +45,7 @@ Here 1 means: something is wrong, and is still so.
 )
 @click.option("--offline", is_flag=True, help="Open the state directory itself; no daemon may run on it.")
 @click.option("--cluster", is_flag=True, help="Have all members compare their states.")
-@click.option("--repair", is_flag=True, help="Mend what can be mended without guessing. With --offline only.")
+@click.option("--repair", is_flag=True, help="Fix what can be fixed without guessing. With --offline only.")
 @click.option("--quick", is_flag=True, help="Check that objects exist and are not cut off, not their bytes.")
 @json_option
 @click.pass_obj
@@ -144,10 +144,10 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
             for member in members
         ]
         print_table(("NAME", "ID", "DIGEST", "STATE"), rows)
-        everybody = "all members" if all(member["digest"] for member in members) else "all that told"
+        everybody = "all members" if all(member["digest"] for member in members) else "all that answered"
         told = f"{everybody} have the same state" if is_same else "PROBLEM: the states differ"
         if digest is None and not any(member["differs"] for member in members):
-            told = "too few members told: aspen status shows who is missing"
+            told = "too few members answered: aspen status shows who is missing"
         click.echo(f"{told}, at entry {found['index']}")
         if totals or findings:
             _show(findings, totals, offline=False)
@@ -169,7 +169,7 @@ def _verdict(member: Mapping[str, Any], majority: str | None) -> str:
 
 def _show(findings: list[dict[str, object]], totals: dict[str, int], offline: bool) -> None:
     for one in findings:
-        what = "mended" if one["mended"] else "can be mended" if one["mendable"] else "PROBLEM"
+        what = "repaired" if one["mended"] else "can be repaired" if one["mendable"] else "PROBLEM"
         click.echo(f"{what}: {one['part']}: {one['where']}: {one['text']}".replace(": :", ":"))
     if totals:
         counts = ", ".join(f"{count} {name}" for name, count in totals.items())
@@ -178,7 +178,7 @@ def _show(findings: list[dict[str, object]], totals: dict[str, int], offline: bo
         click.echo("clean")
     elif any(one["mendable"] and not one["mended"] for one in findings):
         click.echo(
-            "to mend what can be mended: "
+            "to repair what can be repaired: "
             + ("" if offline else "unmount, then ")
             + "aspen check --offline --repair"
         )

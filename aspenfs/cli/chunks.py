@@ -27,7 +27,7 @@ from aspenfs.daemon.mount_options import given_options
 _LOOK_S: Final = 0.25
 _STALLED_S: Final = 120.0
 _SLOW_STALLS: Final = 10  # timeout factor if no problem is reported: the link may just be slow
-_GOES_ON: Final = "the cluster goes on with the move; `aspen chunks status` shows how far it is"
+_GOES_ON: Final = "the cluster continues with the move; `aspen chunks status` shows how far it is"
 _JSON: Final = """\b
 With --json: {"target", "upload", "chunks", "moved", "left", "cached_bytes", "cache_bytes", "keep_until_ns",
 "stores": [{"url", "endpoint", "region", "is_target", "read_only", "objects", "bytes"}],
@@ -64,7 +64,7 @@ def status(settings: GlobalOptions, as_json: bool) -> None:
     epilog=f"""\b
 Examples:
   aspen chunks move s3://storage/demo      the prefix must be empty, or this cluster's
-  aspen chunks move local                  every host needs room for everything
+  aspen chunks move local                  every host needs space for everything
 
 \b
 The move continues after Ctrl-C and after restarts. The same command shows its progress again, and
@@ -77,7 +77,7 @@ another TARGET redirects it.
 @click.argument("target")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the move has begun.")
 @click.option(
-    "--force", is_flag=True, help="Move to local although the objects are larger than a disk's room."
+    "--force", is_flag=True, help="Move to local although the objects are larger than a disk's free space."
 )
 @json_option
 @click.pass_obj
@@ -127,7 +127,7 @@ def follow_move(
     epilog=f"""\b
 Examples:
   aspen chunks set upload=through      close(2) and fsync(2) wait for the object store
-  aspen chunks set upload=behind       they wait for the disks of a majority (the default)
+  aspen chunks set upload=behind       they wait for the disks of a quorum (the default)
   aspen chunks set cache_bytes=20G     for each host (the default: a quarter of its disk)
 
 The mount options of the same names override these values on one host.
@@ -196,7 +196,7 @@ def relocate(settings: GlobalOptions, url: str) -> None:
 
 
 @chunks.command(epilog=f"\b\nExamples:\n  aspen chunks release --yes\n\n{EXIT_CODES_HELP}")
-@click.confirmation_option(prompt="Backups made with --keep-objects may become incomplete. Go on?")
+@click.confirmation_option(prompt="Backups made with --keep-objects may become incomplete. Continue?")
 @click.pass_obj
 def release(settings: GlobalOptions) -> None:
     """Stop keeping objects for backups made with --keep-objects."""
@@ -234,7 +234,7 @@ def _show(found: Mapping[str, Any], as_json: bool) -> None:
         print_json(found)
         return
     is_local, left = found["target"] == "local", found["chunks"] - found["moved"]
-    hosts = "all hosts" if found.get("incomplete") == [] else "a majority of the hosts"
+    hosts = "all hosts" if found.get("incomplete") == [] else "a quorum of the hosts"
     where = f"on the disks of {hosts}" if is_local else f"in {found['target']}"
     click.echo(
         f"{found['moved']:,} of {found['chunks']:,} chunks are {where}" if left else f"all chunks are {where}"

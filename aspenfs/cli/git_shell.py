@@ -79,7 +79,7 @@ def _write_output(connection: _socket.socket) -> int:
             data = memoryview(frames.read(number))
             while data:
                 data = data[os.write(channel, data) :]
-    raise ConnectionError(0, "it has ended the connection")
+    raise ConnectionError(0, "it has closed the connection")
 
 
 if __name__ == "__main__":

@@ -115,7 +115,7 @@ class KeptMount:
             if answer.get("outdated"):
                 raise errors.Conflict(answer["error"])
             raise errors.Unavailable(
-                f"{answer.get('error', 'the keeper has ended')}; see {self._directory.log}"
+                f"{answer.get('error', 'the keeper has exited')}; see {self._directory.log}"
             )
         return answer
 

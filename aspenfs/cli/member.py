@@ -49,7 +49,7 @@ class MemberName(click.ParamType[str]):
     epilog="""\b
 Try:
   aspen member list
-  aspen member remove db3        it is lost for good, or no longer wanted
+  aspen member remove db3        it is permanently lost, or no longer wanted
   aspen ticket create            to have another host join
   aspen member find 10.1.0.2     all hosts have got other addresses
 """
@@ -57,8 +57,8 @@ Try:
 def member() -> None:
     """Who belongs to the cluster. Each mount is a member.
 
-    Voters decide: a majority of them must have what is written. Learners get everything and count for
-    nothing; every new node begins as one, and becomes a voter by itself when it has caught up.
+    A write needs a quorum: more than half of the voters. Learners get all data but do not
+    vote; every new node begins as one, and becomes a voter by itself when it has caught up.
     """
 
 
@@ -179,7 +179,7 @@ Examples:
   aspen member remove 4611686018427387
 
 \b
-Removing needs a majority of the voters that are left in and those that were there. The files in the removed
+Removing needs a quorum of both the current voters and the remaining ones. The files in the removed
 node's state directory stay; to make that host a member again, empty it and join with a new ticket. The node
 deletes its saved credentials for object stores as soon as it finds that it was removed.
 
@@ -189,7 +189,7 @@ deletes its saved credentials for object stores as soon as it finds that it was 
 @json_option
 @click.pass_obj
 def remove(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """Remove a member for ever: every other node refuses it from now on."""
+    """Remove a member permanently: every other node refuses it from now on."""
     _change(settings, "remove", which, as_json)
 
 

@@ -461,7 +461,7 @@ def unblock_killed_daemon(path: str, directory: StateDirectory) -> None:
     except OSError as error:
         raise Refused(
             ExitCode.MOUNT_FAILED,
-            f"{path}: the killed daemon with pid {pid} can not end: {error.strerror}; "
+            f"{path}: the killed daemon with pid {pid} cannot exit: {error.strerror}; "
             f"as root: echo 1 > /sys/fs/fuse/connections/{mounted.minor}/abort",
             is_transient=True,
         ) from None
@@ -500,7 +500,7 @@ def _clear_stale_mount(path: str) -> None:
         case mounts.MountState.HUNG:
             raise Refused(
                 ExitCode.MOUNT_FAILED,
-                f"{path}: mounted, but its daemon does not answer; end that daemon, or `umount -l {path}`",
+                f"{path}: mounted, but its daemon does not answer; kill that daemon, or `umount -l {path}`",
                 is_transient=True,
             )
         case mounts.MountState.SERVED if (
@@ -509,7 +509,7 @@ def _clear_stale_mount(path: str) -> None:
             unmount = "fusermount3 -u" if os.geteuid() else "umount"
             raise Refused(
                 ExitCode.MOUNT_FAILED,
-                f"{path}: {mounted.source} is already mounted here; `{unmount} {path}` ends that mount",
+                f"{path}: {mounted.source} is already mounted here; `{unmount} {path}` unmounts it",
             )
 
 
@@ -719,7 +719,7 @@ def _check_mounted(path: str, log: Path) -> None:
 
 def _death_message(status: int, log: Path) -> str:
     status = 128 - status if status > 128 else status  # as a keeper passes a signal on
-    how = f"was killed by signal {-status}" if status < 0 else f"ended with exit code {status}"
+    how = f"was killed by signal {-status}" if status < 0 else f"exited with code {status}"
     with log.open("rb") as lines:
         lines.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
         tail = lines.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]

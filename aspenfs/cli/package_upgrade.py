@@ -78,7 +78,7 @@ def restart_mounts(processes: Sequence[NodeProcess], aspen: Sequence[str]) -> bo
     for daemon in daemons:
         if daemon.parent not in keepers:
             _say(
-                f"the daemon of {_user(daemon.uid)} with pid {daemon.pid} has no keeper, and goes on running "
+                f"the daemon of {_user(daemon.uid)} with pid {daemon.pid} has no keeper, and keeps running "
                 f"from {daemon.python}; to run this package, unmount it and mount it again "
                 "(`findmnt -t fuse.aspen` lists the mounts)"
             )

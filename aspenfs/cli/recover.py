@@ -26,15 +26,15 @@ _WARNING = """\
 
 This makes a NEW cluster of what this node has. Before you say yes:
 
-  1. Only if a majority of the members is lost for good. Nodes that can be started again bring the cluster
+  1. Only if a majority of the members is permanently lost. Nodes that can be started again bring the cluster
      back by themselves, with everything.
   2. What was acknowledged to someone, and is not in this log, is lost. If several nodes are left, run this
      without --yes on each, and recover the one with the greatest term, then the greatest entry.
   3. What is in this log and was never acknowledged becomes part of it.
   4. The old members must never run again under this name: their clients would write into a dead cluster.
      (They cannot join this one: it has another id, other keys, another CA.) Empty their state directories,
-     and let them join anew with tickets.
-  5. Chunks of files that only the lost nodes had are gone. How many will be told.
+     and let them join again with tickets.
+  5. Chunks of files that only the lost nodes had are gone. The command reports how many.
 
 A copy of the state directory made now costs nothing but space:  cp -a {path} {path}.before
 
@@ -64,7 +64,7 @@ Here 1 also means: nothing was done, for want of --yes.
 def recover(
     settings: GlobalOptions, force_new_cluster: bool, yes: bool, own_state_dir: str | None, as_json: bool
 ) -> None:
-    """Go on without a majority: offline, on one node, when the others are lost for good."""
+    """Recover from the loss of the quorum: offline, on one node, when the others are permanently lost."""
     if not force_new_cluster:
         raise click.UsageError("there is one way to recover so far: --force-new-cluster")
     with failures(), ProgressReporter(quiet=as_json) as reporter:

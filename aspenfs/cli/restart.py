@@ -42,7 +42,7 @@ def restart(
     """Replace the daemon by the one that is installed now, without unmounting.
 
     Programs wait for a moment, and keep their open files, locks and working directories. Open secrets stay
-    open. Connections to the control socket and to HTTP end. If the new daemon cannot start, the mount goes on
+    open. Connections to the control socket and to HTTP close. If the new daemon cannot start, the mount stays
     as it was.
 
     MOUNTPOINT chooses a client. Without it, a host that is no member restarts all its clients.
@@ -85,7 +85,7 @@ def replace_daemon(directory: StateDirectory, option_lists: Sequence[str]) -> tu
         except errors.Unavailable as error:
             raise Failure(str(error), name="Unavailable") from None
         except KeyboardInterrupt:
-            click.echo("\nthe restart goes on; `aspen status` waits for its end", err=True)
+            click.echo("\nthe restart continues; `aspen status` waits for it to finish", err=True)
             raise
 
 

@@ -56,7 +56,7 @@ Examples:
 
 \b
 With --json: {{"running", "healthy", "problems", "warnings", "state_directory", "daemon"}}.
-Each problem and warning is {{"cause", "advice"}}; "daemon" is what the daemon tells about itself,
+Each problem and warning is {{"cause", "advice"}}; "daemon" is what the daemon says about itself,
 null if none answers.
 
 A problem (!) makes the node not healthy. A warning (*), such as sealed secrets or dead letters,
@@ -67,7 +67,7 @@ Here 1 means: it runs, and there is a problem.
 """
 )
 @click.argument("mountpoint", required=False)
-@click.option("-v", "--verbose", is_flag=True, help="Everything that the node tells, with all figures.")
+@click.option("-v", "--verbose", is_flag=True, help="Everything that the node reports, with all figures.")
 @json_option
 @click.pass_context
 def status(context: click.Context, mountpoint: str | None, verbose: bool, as_json: bool) -> None:
@@ -142,7 +142,7 @@ def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Clus
                 problems.append(
                     ClusterProblem(
                         f"the daemon runs, but {mountpoint} is not its mount any more",
-                        f"end it (kill {daemon.get('pid', 'its pid')}) and mount again",
+                        f"stop it (kill {daemon.get('pid', 'its pid')}) and mount again",
                     )
                 )
             case mounts.MountState.HUNG | mounts.MountState.STALE:
@@ -209,7 +209,7 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     if backup_s := daemon.get("figures", {}).get("backup_last_timestamp_seconds"):
         click.echo(f"  last backup: {format_duration(max(0, int(time.time() - backup_s)))} ago")
     if daemon.get("figures", {}).get("secrets_resealing"):
-        click.echo("  secrets: a pass seals the rows anew after a rotation; it needs one unsealed host")
+        click.echo("  secrets: a pass re-encrypts the rows after a rotation; it needs one unsealed host")
     newest = installed.release()
     running = daemon.get("installation")  # the releases without `aspen restart` do not report it
     if serving and newest and serving != newest:

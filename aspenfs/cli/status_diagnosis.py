@@ -41,7 +41,7 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
             return _diagnose_unresponsive(directory, holder_pid(directory))
         words = _last_error(directory.log)
         cause = "no daemon runs for this client" + (
-            f": the last one ended with an error: {words}" if words else ""
+            f": the last one exited with an error: {words}" if words else ""
         )
         return ClusterProblem(
             cause, f"mount it again, by fstab or `aspen attach`; its log is {directory.log}"
@@ -56,11 +56,11 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     start = f"start one: {mount_line(cluster.name, directory, _stale_mountpoint(directory))}"
     if words := _last_error(directory.log):
         return ClusterProblem(
-            f"no daemon runs: the last one ended with an error: {words}",
+            f"no daemon runs: the last one exited with an error: {words}",
             f"{directory.log} has more; when that is settled, {start}",
         )
     if pid is not None:
-        advice = f"what was written is kept, and {directory.log} has its last words; {start}"
+        advice = f"what was written is kept, and {directory.log} has its last messages; {start}"
         return ClusterProblem(f"no daemon runs: the daemon with pid {pid} was killed or failed", advice)
     if (last := last_mount.find(directory)) and last.unit:
         start += f"; if that fails, `{shlex.join(['systemctl', 'status', last.unit])}` has the cause"
@@ -97,15 +97,15 @@ def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> Cluste
     """Returns the problem for a daemon that holds the lock but does not respond."""
     who = "a daemon" if pid is None else f"the daemon with pid {pid}"
     if pid is not None and _is_stopped(pid):
-        return ClusterProblem(f"{who} is stopped (SIGSTOP, or a debugger)", f"let it go on: kill -CONT {pid}")
-    end = "end it" if pid is None else f"end it (kill -KILL {pid})"
+        return ClusterProblem(f"{who} is stopped (SIGSTOP, or a debugger)", f"resume it: kill -CONT {pid}")
+    end = "stop it" if pid is None else f"stop it (kill -KILL {pid})"
     if not is_listening(directory.keeper_socket):
         end += " and mount again"
     elif pid is not None and Path(f"/proc/{pid}").exists():
         end += ", and a successor takes over"
     else:
-        advice = f"programs wait meanwhile; {directory.log} tells why it takes so long"
-        return ClusterProblem(f"{who} has ended, and no successor has taken over yet", advice)
+        advice = f"programs wait meanwhile; {directory.log} says why it takes so long"
+        return ClusterProblem(f"{who} has exited, and no successor has taken over yet", advice)
     return ClusterProblem(
         f"{who} is at work on {directory.path} but does not answer",
         f"it may be starting, or its disk may be slow: read {directory.log} and try again; if it "

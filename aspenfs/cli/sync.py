@@ -16,7 +16,7 @@ Example:
 @json_option
 @click.pass_obj
 def sync(settings: GlobalOptions, as_json: bool) -> None:
-    """Wait until everything written so far survives a loss of power.
+    """Wait until everything written so far survives a power loss.
 
     The kernel answers sync(1) and syncfs(2) on a FUSE mount without asking its daemon; this asks it.
     It fails once after changes were lost.

@@ -99,7 +99,7 @@ class Client:
         )
 
     def put(self, key: Data, value: Data, *, lease: int = 0) -> int:
-        """Sets a key and returns the revision. With the id of a `lease`, the key goes when that ends."""
+        """Sets a key and returns the revision. With the id of a `lease`, the key expires with it."""
         return self.txn([], [Op.put(key, value, lease=lease)]).revision
 
     def delete(self, key: Data) -> bool:
@@ -261,7 +261,7 @@ class Topic:
         """Yields this consumer's share of the messages of a group, one at a time, through any outage. A
         missing group is created, if the user may do that.
 
-        A thread keeps the message reserved until the loop goes on. Call `ack` or `nack` before that, or the
+        A thread keeps the message reserved until the loop continues. Call `ack` or `nack` before that, or the
         message is delivered again.
         """
         return self._pool.stream(partial(self._consume, group))

@@ -94,7 +94,7 @@ class Lease:
         return self._failure is not None
 
     def revoke(self) -> bool:
-        """Ends the lease and deletes its keys. Returns False if that failed; they then go within the TTL."""
+        """Revokes the lease and deletes its keys. Returns False if that failed; it then expires."""
         self._ended.set()
         self._client.cancel()
         return try_revoke(self._connect, self.id, self.ttl_s)

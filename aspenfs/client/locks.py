@@ -124,7 +124,7 @@ class LockClaim:
                 threading.Thread(target=run, args=[renew], daemon=True).start()
                 for claims in follow(client, self._prefix, is_patient=True):
                     if all(claim.key != self.key for claim in claims):
-                        raise errors.LockLost("its key was deleted, or its lease has ended")
+                        raise errors.LockLost("its key was deleted, or its lease has expired or was revoked")
                     self.holder = claims[0]
                     changed()
 

@@ -158,7 +158,7 @@ class GroupConsumer:
                 raise errors.Stale(
                     f"another consumer has joined as {self._name}: give each its own --name"
                 ) from None
-            link.note(f"the session of {self._name} has ended; joining again")
+            link.note(f"the session of {self._name} has expired; joining again")
             return []
         if answer.result:
             self.note_gap(link)

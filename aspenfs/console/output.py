@@ -34,9 +34,9 @@ Exit codes:
 
 _COMMAND: Final = re.compile("(`aspen [^`]+)`")
 _ADVICE: Mapping[type[errors.AspenError], str] = {
-    errors.Unreachable: "`aspen status` tells what is wrong and how to start the daemon",
+    errors.Unreachable: "`aspen status` shows what is wrong and how to start the daemon",
     errors.AccessDenied: "run it with sudo, or as the user who runs the daemon",
-    errors.LeaseNotFound: "`aspen kv lease list` shows those there are; one that ended took its keys",
+    errors.LeaseNotFound: "`aspen kv lease list` shows the leases; keys expire with their lease",
     errors.Compacted: "older history is not kept: ask for a newer revision, or for none",
     errors.FutureRevision: "name an earlier revision, or none for the newest",
     errors.NoQuorum: "`aspen status` shows which voters are missing",

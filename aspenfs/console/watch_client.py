@@ -11,7 +11,7 @@ from aspenfs.console.output import Failure
 require_leader_option = click.option(
     "--require-leader",
     is_flag=True,
-    help="End with exit code 1, instead of waiting, when this node is cut off from the majority.",
+    help="Exit with code 1, instead of waiting, when this node is cut off from the quorum.",
 )
 
 
@@ -19,7 +19,7 @@ def watching_client(settings: GlobalOptions, require_leader: bool) -> ControlCli
     """Returns a client that reports on stderr why a watch receives nothing."""
 
     def on_lost() -> None:
-        click.echo(f"aspen: {client.interruption}; waiting for it (Ctrl-C ends)", err=True)
+        click.echo(f"aspen: {client.interruption}; waiting for it (Ctrl-C exits)", err=True)
 
     def on_leader(has_leader: bool) -> None:
         cause = "this node has no leader, so it sees no changes"
@@ -28,7 +28,7 @@ def watching_client(settings: GlobalOptions, require_leader: bool) -> ControlCli
         elif require_leader:
             raise Failure(cause, advice="`aspen status` shows which voters are missing", name="NoQuorum")
         else:
-            click.echo(f"aspen: {cause}; waiting (Ctrl-C ends)", err=True)
+            click.echo(f"aspen: {cause}; waiting (Ctrl-C exits)", err=True)
 
     client = settings.client(on_lost=on_lost, on_leader=on_leader)
     return client

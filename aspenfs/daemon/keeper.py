@@ -83,8 +83,8 @@ class _Daemon:
             return self.report["error"]
         status = self.status()
         if status is None:
-            return "it has ended"
-        return f"it was killed by signal {-status}" if status < 0 else f"it ended with exit code {status}"
+            return "it has exited"
+        return f"it was killed by signal {-status}" if status < 0 else f"it exited with code {status}"
 
 
 class Keeper:
@@ -128,7 +128,7 @@ class Keeper:
                 return EXIT_MOUNT if status is None else 128 - status if status < 0 else status
             else:
                 self._has_crashed = True
-                self._log("ERROR", f"the daemon has ended, a successor starts: {self._daemon.cause()}")
+                self._log("ERROR", f"the daemon has exited, a successor starts: {self._daemon.cause()}")
                 if cause := self._replace(time.monotonic() + self._plan["pause_max_s"]):
                     return self._give_up(cause)
 
@@ -201,20 +201,20 @@ class Keeper:
             self._kill(old)
         if not (self._kept and old.is_gone):
             self._kill(successor)
-            return {"error": "the daemon cannot be ended" if self._kept else "it was unmounted meanwhile"}
+            return {"error": "the daemon cannot be stopped" if self._kept else "it was unmounted meanwhile"}
         if not self._take_over(successor, begun_s + 2 * third_s):
             error = f"the new daemon has failed: {successor.cause()}"
             self._log("ERROR", error)
             if cause := self._replace(begun_s + 3 * third_s):
                 sys.exit(self._give_up(f"{error}; with the former settings, {cause}"))
             self._wait(lambda: self._daemon.report is not None or self._daemon.is_gone)
-            return {"error": f"{error}; the mount goes on as it was before"}
+            return {"error": f"{error}; the mount continues as it was before"}
         self._plan, self._failures, pause_s = plan, 0, time.monotonic() - begun_s
         self._wait(lambda: successor.report is not None or successor.is_gone)
         if not (successor.is_ready or self._kept):
             return {"error": "it was unmounted meanwhile"}
         if successor.report is None or not successor.is_ready:
-            return {"error": f"the new daemon has taken over, and then ended: {successor.cause()}"}
+            return {"error": f"the new daemon has taken over, and then exited: {successor.cause()}"}
         return {**successor.report, "pause_s": pause_s}
 
     def _kill(self, daemon: _Daemon) -> None:
@@ -238,7 +238,7 @@ class Keeper:
             return 0
         is_unmounted = self._is_unmounted()
         if not is_unmounted:
-            self._log("ERROR", f"the mount is given up, and gives ENOTCONN until it is mounted anew: {cause}")
+            self._log("ERROR", f"the mount is given up, and gives ENOTCONN until the next mount: {cause}")
         for name in ("keeper", "keeper.pid", "daemon.pid"):
             with suppress(OSError):
                 os.unlink(os.path.join(self._directory, name))

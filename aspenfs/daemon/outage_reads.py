@@ -100,7 +100,7 @@ class OutageReads:
             await trio.sleep(_POLL_S)
         self._facts["current at"], self._polls = started_ns, 0
         if self._facts.pop("revision", None) is not None:
-            log.info("the majority is back, and reads are current again")
+            log.info("the quorum is back, and reads are current again")
 
     async def _watch(self) -> None:
         """Runs while a barrier waits, and lets the waiting reads go on once that is an outage."""
@@ -117,7 +117,7 @@ class OutageReads:
                 self._polls = self._silent_leader = 0  # there is a majority
             elif self._polls >= (_SILENT_POLLS if leader or self._can_elect() else _DISCONNECTED_POLLS):
                 if not self.has_begun:
-                    log.info("no majority: reads come from the copy for %d s", self._left_ns() // 10**9)
+                    log.info("no quorum: reads come from the copy for %d s", self._left_ns() // 10**9)
                 self._facts["revision"], self._silent_leader = self._store.revision, leader
             if self.serves_copy:
                 for scope in self._waiting:
@@ -136,12 +136,12 @@ class OutageReads:
         """Returns a cause and advice during an outage."""
         if self.serves_copy:
             end = utc(self._clock.time_ns() + self._left_ns())
-            cause = f"outage_reads: without a majority, the mount reads from this node's copy until {end}"
-            return [(cause, "bring the majority back; changes and revocations do not reach this host")]
+            cause = f"outage_reads: without a quorum, the mount reads from this node's copy until {end}"
+            return [(cause, "restore the quorum; changes and revocations do not reach this host")]
         if not self.has_begun or self._left_ns():
             return []
         if "current at" in self._facts:
-            advice = "bring the majority back, or allow more time: aspen restart -o outage_reads=DURATION"
+            advice = "restore the quorum, or allow more time: aspen restart -o outage_reads=DURATION"
             return [("outage_reads: the duration has expired, so reads fail", advice)]
-        cause = "outage_reads: no majority has confirmed this node's copy, so reads fail"
-        return [(cause, "bring the majority back, or mount with -o consistency=stale,outage_reads=")]
+        cause = "outage_reads: no quorum has confirmed this node's copy, so reads fail"
+        return [(cause, "restore the quorum, or mount with -o consistency=stale,outage_reads=")]

@@ -97,7 +97,7 @@ def main() -> int:
             takeover.serving(directory, lock.fileno(), connection)
             is_kept = True
         if options.of_features.get("unseal"):
-            notify("STATUS=waiting for a majority, to open the secrets")
+            notify("STATUS=waiting for a quorum, to open the secrets")
 
     def ready(message: ReadinessReport) -> None:
         nonlocal reported
@@ -120,14 +120,14 @@ def main() -> int:
             lock = StateLock.inherit(directory, takeover.lock)
         try:
             trio.run(_run, make, options, directory, MountCallbacks(mounted, ready, unmounted), takeover)
-            log.info("the daemon ends: all is on disk")
+            log.info("the daemon exits: all is on disk")
         finally:
             if not is_kept:
                 lock.release()
     except (Exception, BaseExceptionGroup) as error:
         cause = _first_error(error)
         if not isinstance(cause, errors.AspenError | OSError):
-            log.exception("the daemon ends because of a bug")
+            log.exception("the daemon exits because of a bug")
         if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
             cause = errors.NoSpace(f"{cause}: free some space or inodes on the disk of {directory.path}")
         log.error("%s", cause)

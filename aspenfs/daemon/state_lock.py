@@ -130,7 +130,7 @@ def _busy_message(directory: StateDirectory, connection: int) -> str:
                     return f"{text}; {advice} (umount {mount.mountpoint}), or {other}"
                 return (
                     f"{text}: it is unmounted here, but still mounted at {mount.mountpoint} in another mount "
-                    f"namespace, that of process {process} ({_command(process)}); end that process, or run: "
+                    f"namespace, that of process {process} ({_command(process)}); stop that process, or run: "
                     f"nsenter --mount=/proc/{process}/ns/mnt umount {mount.mountpoint}"
                 )
     return f"{text}: it is unmounted, but files there are still open; close them, or run: kill {pid}"
@@ -140,7 +140,7 @@ def _command(process: int) -> str:
     try:
         return Path(f"/proc/{process}/comm").read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
-        return "ended since"
+        return "already exited"
 
 
 def holder_pid(directory: StateDirectory) -> int | None:

@@ -74,7 +74,7 @@ _NO_MEMORY: Final = (
     "`ulimit -f` and `ulimit -v`: lift those, or mount with -o nokeeper"
 )
 _KEEPER_GONE: Final = (
-    "the keeper of this mount has ended, so the mount cannot outlive its daemon",
+    "the keeper of this mount has exited, so the mount cannot outlive its daemon",
     "unmount it and mount it again, when programs can do without it",
 )
 
@@ -249,7 +249,7 @@ class Takeover:
         found = [_KEEPER_GONE] if self.is_keeper_gone else []
         if time.time_ns() - (crashed_ns := self.facts.get("crashed at", 0)) < _CRASH_WARNING_NS:
             cause = f"the daemon crashed or was killed, and a successor took over at {utc(crashed_ns)}"
-            found.append((cause, "daemon.log has the cause; this warning ends after an hour"))
+            found.append((cause, "daemon.log has the cause; this warning clears after an hour"))
         return found
 
 

@@ -50,7 +50,7 @@ class LockWaits:
             if for_ever:
                 raise errors.NoLocks(f"node {host} keeps its locks for itself until it is mounted again")
             if tasks is None or (not waits and self.volume.monotonic_ns() > until):
-                raise errors.NoLocks(f"node {host} has not told its locks yet")
+                raise errors.NoLocks(f"node {host} has not reported its locks yet")
             await tasks.pause()
         return session.created
 
@@ -120,7 +120,7 @@ class LockWaits:
             table := self.queues.foreseen(ino, self.tables.rows(ino).table), wanted
         ):
             if tasks is None or self.volume.monotonic_ns() > until_ns:
-                raise errors.NoLocks(f"node {holders[0]} does not tell its locks on inode {ino}")
+                raise errors.NoLocks(f"node {holders[0]} does not report its locks on inode {ino}")
             if unasked := [host for host in holders if host not in asked]:
                 for host in unasked:
                     asked.add(host)

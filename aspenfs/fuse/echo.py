@@ -81,7 +81,7 @@ class Echo:
             return marshal.loads(await children.receive(stream, length))
         except (EOFError, trio.BrokenResourceError):
             await self.stop()
-            raise ChildProcessError(errno.ECHILD, "the echo process has ended") from None
+            raise ChildProcessError(errno.ECHILD, "the echo process has exited") from None
 
     def _start(self) -> tuple[subprocess.Popen[bytes], trio.SocketStream]:
         """Starts the process from the main thread, since it dies with the thread that has started it."""

@@ -145,7 +145,7 @@ def self_test() -> str | None:
     reading worker blocks, and the end of a session. It then repeats these with a worker that dozes as soon as
     it waits.
     """
-    outcome: list[str | None] = ["it did not end in time"]
+    outcome: list[str | None] = ["it did not finish in time"]
     ours, theirs = socket.socketpair()
 
     def run() -> None:

@@ -58,7 +58,7 @@ def _output(command: str) -> bytes:
         try:
             output, _ = process.communicate(timeout=COMMAND_S)
         except subprocess.TimeoutExpired:
-            raise errors.InvalidArgument(f"the proof command has not ended within {COMMAND_S} s") from None
+            raise errors.InvalidArgument(f"the proof command has not exited within {COMMAND_S} s") from None
         finally:
             if process.returncode is None:
                 with suppress(ProcessLookupError):

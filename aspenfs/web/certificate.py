@@ -65,7 +65,7 @@ class ReloadingCertificate:
                 mark = await trio.to_thread.run_sync(self._stat_files, abandon_on_cancel=True)
             except InvalidArgument as error:
                 if not missing:
-                    log.warning("http: goes on with the former certificate: %s", error)
+                    log.warning("http: continues with the former certificate: %s", error)
                 missing = True
                 continue
             missing = False
@@ -82,7 +82,7 @@ class ReloadingCertificate:
             self.context, self._pems, self.validity = context, pems, validity
             log.info("http: took up the new certificate file=%s", self._files[0])
         except InvalidArgument as error:
-            log.warning("http: goes on with the former certificate: %s", error)
+            log.warning("http: continues with the former certificate: %s", error)
 
     def _stat_files(self) -> _FileStamps:
         found = []

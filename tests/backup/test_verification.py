@@ -173,7 +173,7 @@ def _unknown(found: list[BackupFrame]) -> Iterator[tuple[int, bytes]]:
         (_twice(BackupFrameKind.HEADER), "has no place here"),
         (_twice(BackupFrameKind.ROWS), "does not come behind"),
         (_twice(BackupFrameKind.CHUNK), "out of order"),
-        (_twice(BackupFrameKind.END), "behind the end"),
+        (_twice(BackupFrameKind.END), "after the end"),
         (_swapped, "out of order"),
         (_rows_last, "has no place here"),
         (_another_row, "should have held"),

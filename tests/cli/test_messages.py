@@ -189,7 +189,7 @@ def test_the_bar_of_a_join_shows_the_lag() -> None:
 def test_an_interrupted_move_says_that_it_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "follow_move", Mock(side_effect=KeyboardInterrupt))
     with answering("chunks.move") as aspen:
-        assert "goes on" in aspen("chunks move local", 130)
+        assert "continues" in aspen("chunks move local", 130)
 
 
 def test_a_share_that_is_typed_is_sent_and_not_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,7 +124,7 @@ def test_daemon_that_dies_at_its_start_is_reported_with_the_end_of_its_log(
     )
     done = place.mount("demo", str(place.mountpoint), PYTHONPATH=str(tmp_path))
     assert done.returncode == MOUNT_FAILED
-    assert "the daemon ended with exit code 7 before the mount answered" in done.stderr
+    assert "the daemon exited with code 7 before the mount answered" in done.stderr
     assert done.stderr.endswith(f"the end of {place.state.log}:\nthe sky fell\n")
 
 

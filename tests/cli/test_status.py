@@ -124,7 +124,7 @@ def test_the_verdict_and_members_in_trouble_fit_on_a_terminal(directory: Path) -
     rows = [member(number) for number in range(1, 30)]
     rows[0] |= {"state": "here"}
     rows[27] |= {"state": "unreachable", "cause": "timed out", "since": "2026-01-01T00:00:00Z"}
-    lost = {"cause": "1 of 29 voters unreachable: db28; writes go on", "advice": "words " * 70}
+    lost = {"cause": "1 of 29 voters unreachable: db28; writes continue", "advice": "words " * 70}
     figures = dict.fromkeys((f"figure_{number}" for number in range(60)), 1)
     with Daemon(
         directory / "ctl.sock",
@@ -269,7 +269,7 @@ def test_what_a_daemon_ended_with_is_told(directory: Path, logger: str) -> None:
     log = directory / "daemon.log"
     log.write_text(f"2026-01-01 00:00:00,000 ERROR {logger} entries are lost: join again\n")
     output = status(directory, code=NOT_RUNNING).output
-    assert "ended with an error: entries are lost: join again\n" in output
+    assert "exited with an error: entries are lost: join again\n" in output
     with log.open("a") as file:
         file.write("2026-01-01 00:00:01,000 INFO __main__ stopping signal=SIGTERM\n")
     assert "entries are lost" not in status(directory, code=NOT_RUNNING).output
@@ -309,7 +309,7 @@ def test_the_state_directory_may_stand_behind_any_command(directory: Path) -> No
         result = CliRunner().invoke(aspen, ["kv", "--state-dir", str(directory), "lease", "list"])
         assert result.exit_code == HEALTHY, result.output
     result = CliRunner().invoke(aspen, ["kv", "ls", "--state-dir", str(directory)])
-    assert f"`aspen status --state-dir {directory}` tells what is wrong" in result.output
+    assert f"`aspen status --state-dir {directory}` shows what is wrong" in result.output
 
 
 def test_verbose_figures_of_any_shape_take_one_line_each(directory: Path) -> None:

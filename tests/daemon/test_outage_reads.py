@@ -36,7 +36,7 @@ class Member:
             if self.answers:
                 return self.revision
             await trio.sleep(0.1)
-        raise errors.NoQuorum("no majority")
+        raise errors.NoQuorum("no quorum")
 
     def cut_off(self):
         self.answers, self.leader, self.peers = False, 0, frozenset()
@@ -123,7 +123,7 @@ def test_a_mount_that_never_had_a_majority_serves_nothing():
         member.cut_off()
         async with member.daemon() as mount:
             assert await wait_s(mount.read_barrier) is None
-            assert "no majority has confirmed" in mount.outage.warnings()[0][0]
+            assert "no quorum has confirmed" in mount.outage.warnings()[0][0]
 
     run(main)
 

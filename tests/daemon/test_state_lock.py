@@ -86,4 +86,4 @@ def test_a_process_that_ends_during_the_search_for_the_mount_is_named_so(
     ended = 1 << 30  # above any pid
     monkeypatch.setattr(state_lock, "mounts", Mock(namespaces=lambda: [(ended, [Mock(mountpoint="/m")])]))
     with StateLock.acquire(directory):
-        assert f"process {ended} (ended since)" in state_lock._busy_message(directory, 77)
+        assert f"process {ended} (already exited)" in state_lock._busy_message(directory, 77)

@@ -56,7 +56,7 @@ def test_a_renewed_certificate_is_taken_up_and_a_broken_one_is_not(
     with served(routes, certificate, rate=50) as server:
         (tmp_path / "a.crt").write_text("no certificate")
         assert wait_for(lambda: caplog.records)
-        assert "goes on with the former certificate" in caplog.text
+        assert "continues with the former certificate" in caplog.text
         server.set_rate(1)
         assert ask(server, "a.example", old).endswith(b"https")
         os.replace(tmp_path / "b.crt", tmp_path / "a.crt")

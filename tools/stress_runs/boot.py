@@ -137,7 +137,7 @@ class Host:
         self.sh("rm -f /mnt/aspen/files/app/log")
         self.box.power_off()
         last = self.box.read(f"{self.state.replace('/srv/late', '/disk')}/daemon.log").splitlines()[-1]
-        assert "the daemon ends" in last, last
+        assert "the daemon exits" in last, last
         self.box.boot()
         self.check_serves()
         assert self.sh("cat /mnt/aspen/files/app/log") == "stopped"

@@ -124,7 +124,7 @@ def hash_(settings: GlobalOptions, path: str, as_json: bool) -> None:
 @click.option(
     "-n", "count", default=10, show_default=True, type=click.IntRange(min=0), help="How many records."
 )
-@click.option("-f", "--follow", is_flag=True, help="Go on with those that come, until interrupted.")
+@click.option("-f", "--follow", is_flag=True, help="Print new records as they arrive, until interrupted.")
 @click.option("--path", metavar="PATH", help="Only those of this path, such as secret/app/db or forge/app.")
 @click.option("--trail", type=click.Choice(TRAILS), help="Only those of this trail.")
 @json_option

@@ -16,7 +16,7 @@ Try:
   aspen identity link ann unix:ann userpass:ann     one person, two ways in
   aspen identity group developers --add ann         @developers in the forge
   aspen identity group ops --alias oidc:operations  members by a claim
-  aspen identity disable ann                        ends all her access
+  aspen identity disable ann                        revokes all her access
 
 WHO is an entity's name or id, or an alias as METHOD:NAME, where METHOD is the path below auth/.
 
@@ -122,7 +122,7 @@ def show(settings: GlobalOptions, who: str, as_json: bool) -> None:
 @click.argument("who")
 @click.pass_obj
 def disable(settings: GlobalOptions, who: str) -> None:
-    """End all access of WHO at once, on every host. Certificates that were issued stay valid."""
+    """Revoke all access of WHO at once, on every host. Certificates that were issued stay valid."""
     if who.startswith("approle:") and not _lookup(settings, "entity", name=who):
         try:  # a write creates the entity of a role that has none yet
             ask(settings, "update", f"identity/entity/name/{who}", {"disabled": True})
@@ -138,7 +138,7 @@ def disable(settings: GlobalOptions, who: str) -> None:
 @click.argument("who")
 @click.pass_obj
 def enable(settings: GlobalOptions, who: str) -> None:
-    """Let WHO in again, also with the tokens that have not ended meanwhile."""
+    """Let WHO in again, also with the tokens that have not expired meanwhile."""
     entity = _entity(settings, who)
     ask(settings, "update", f"identity/entity/id/{entity['id']}", {"disabled": False})
     click.echo(f"{entity['name']} is enabled")

@@ -182,7 +182,7 @@ def _show(known: SavedLogin, token: Mapping[str, Any], as_json: bool) -> None:
         same = {name: token[name] for name in ("entity_id", "accessor", "renewable")}
         print_json(facts | same | {"ttl_s": token["ttl"]})
         return
-    end = f"ends in {format_duration(token['ttl'])}" if token["ttl"] else "does not end"
+    end = f"expires in {format_duration(token['ttl'])}" if token["ttl"] else "does not expire"
     for line in (
         f"logged in at {known.address} as {token['display_name']}",
         f"  policies: {', '.join(policies) or 'none'}",
@@ -204,7 +204,7 @@ def _git_commands(known: SavedLogin) -> list[list[str]]:
 
 @click.command(epilog=EXIT_CODES_HELP)
 @click.argument("address", required=False)
-@click.option("--local", is_flag=True, help="Only forget the token; it stays valid until it ends.")
+@click.option("--local", is_flag=True, help="Only forget the token; it stays valid until it expires.")
 @click.pass_obj
 def logout(settings: GlobalOptions, address: str | None, local: bool) -> None:
     """Revoke and forget the token of the last login, or of that at ADDRESS."""

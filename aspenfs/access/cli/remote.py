@@ -30,7 +30,7 @@ _UNKNOWN_TOKEN: Final = "the token is unknown, expired or revoked"
 
 
 def ended(login: SavedLogin) -> Failure:
-    cause = f"your login at {login.address} has ended"
+    cause = f"your login at {login.address} has expired or was revoked"
     return Failure(
         cause if login.token else f"you are not logged in at {login.address}",
         advice=f"run `aspen login {login.address}`",

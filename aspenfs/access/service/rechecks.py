@@ -54,7 +54,7 @@ async def catch_up(core: AccessCore) -> None:
     with trio.move_on_after(_MAJORITY_S):
         await core.store.barrier()
         return
-    raise errors.NoQuorum("this node has no majority, so it cannot check the token: use another node")
+    raise errors.NoQuorum("this node has no quorum, so it cannot check the token: use another node")
 
 
 async def hold(core: AccessCore, check: Callable[[], Awaitable[None]]) -> NoReturn:

@@ -283,7 +283,7 @@ class S3Requests:
         if status in expected and status == 416:
             return errors.OutOfRange(f"{path} is too short")
         if status == 507 or _FULL.search(code):
-            return errors.BucketFull(f"{self._address} is full ({answer}); make room or raise its quota")
+            return errors.BucketFull(f"{self._address} is full ({answer}); free space or raise its quota")
         headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
         if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):
             self.is_spent = True

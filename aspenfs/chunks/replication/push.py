@@ -219,7 +219,7 @@ class ChunkPusher:
         connected = self._peers.connected()
         which = ", ".join(f"{node}{'' if node in connected else ' (not connected)'}" for node in missing)
         return errors.NoQuorum(
-            f"{len(late)} chunks are not on disk on a majority after {ENSURE_TIMEOUT_S:g} s: "
+            f"{len(late)} chunks are not on disk on a quorum after {ENSURE_TIMEOUT_S:g} s: "
             f"they are missing on node {which}"
         )
 
@@ -325,7 +325,7 @@ class ChunkPusher:
             if has_majority(configuration, voters - chunk.full | chunk.holders):
                 return  # without those that have no room
             nodes = ", ".join(map(str, sorted(chunk.full)))
-            chunk.failure = errors.NoSpace(f"a majority is needed, and node {nodes} has no room for blobs")
+            chunk.failure = errors.NoSpace(f"a quorum is needed, and node {nodes} has no space for blobs")
             chunk.dropped = True
         self._release(chunk)  # a lagging peer gets it from the store
         chunk.settled.set()

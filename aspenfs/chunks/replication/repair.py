@@ -139,7 +139,7 @@ class ChunkRepair:
                 logger.info("repair of chunks waits: %s", error)
                 await trio.sleep(AFTER_FAILURE_S)
             except Exception:
-                logger.exception("repair of chunks failed, and goes on in %g s", AFTER_FAILURE_S)
+                logger.exception("repair of chunks failed, and continues in %g s", AFTER_FAILURE_S)
                 await trio.sleep(AFTER_FAILURE_S)
 
     async def _walk_on(self) -> None:

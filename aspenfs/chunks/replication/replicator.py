@@ -211,7 +211,7 @@ class ChunkReplicator:
             if self.is_clustered:
                 self.pins.add(digest)
             if not self.fetcher.keep(digest, data):
-                raise NoSpace(f"the disk of node {self.node} has no room for the chunks of the object store")
+                raise NoSpace(f"the disk of node {self.node} has no space for the chunks of the object store")
             self.pusher.forget(digest)
             await trio.lowlevel.checkpoint()
         await self.pusher.ensure(list(chunks))

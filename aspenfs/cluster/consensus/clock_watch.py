@@ -94,7 +94,7 @@ class ClockWatch:
                     readings, incarnation = [], of_incarnation
                 readings.append(ClockReading(sent_ns, peer_ns, received_ns))
         except errors.AspenError as error:
-            logger.debug("node=%d does not tell its clock: %s", node, error)
+            logger.debug("node=%d does not report its clock: %s", node, error)
         if readings:
             self.rates.sampled(node, incarnation, readings)
 
@@ -106,7 +106,7 @@ class ClockWatch:
             rate = doubts[node]
             logger.warning(
                 "node=%d clock: it gains %+d to %+d ppm on this node's (over %d s; more than %d is doubted): "
-                "no reads under a lease here until it has run well for %d s; aspen status tells more",
+                "no reads under a lease here until it has run well for %d s; aspen status shows more",
                 node,
                 rate.low_ppm,
                 rate.high_ppm,

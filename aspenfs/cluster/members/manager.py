@@ -355,7 +355,7 @@ class MemberManager:
                 if consensus.term != term and not self._is_in_effect(kind, node):
                     raise errors.NotLeader("leadership changed meanwhile: look at `aspen member list`")
             return
-        raise errors.NoQuorum("the change of members has no majority yet: `aspen status` says why")
+        raise errors.NoQuorum("the change of members has no quorum yet: `aspen status` says why")
 
     def _is_in_effect(self, kind: ChangeKind, node: int) -> bool:
         configuration = self.configuration

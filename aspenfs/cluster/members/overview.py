@@ -34,7 +34,7 @@ _REFUSED_COPY: Final = (
 )
 _COPY: Final = (
     "unmount this copy. To make this host a member of its own, empty its state directory and join with a new "
-    "ticket (aspen join); to go on here in place of the other one, unmount that one first"
+    "ticket (aspen join); to use this one in place of the other one, unmount that one first"
 )
 _REFUSED: Final[Mapping[str, str]] = {
     OLD_COPY: _REFUSED_COPY,
@@ -44,15 +44,15 @@ _REFUSED: Final[Mapping[str, str]] = {
     "stays",
 }
 _NO_QUORUM: Final = (
-    "start them again, or mend the network; if all hosts have got other addresses, aspen member find HOST... "
+    "start them again, or fix the network; if all hosts have got other addresses, aspen member find HOST... "
     "on one of them. Until then writes fail after a while, and only mounts with -o consistency=stale or "
-    "outage_reads can read; if they are lost for good, see aspen recover --help"
+    "outage_reads can read; if they are permanently lost, see aspen recover --help"
 )
 _NO_LEADER: Final = (
     "an election takes a second or two; if it stays so, the voters do not reach each other: look at "
     "aspen status on each of them"
 )
-_LOST: Final = "start it again, or mend the network; if it is lost for good"
+_LOST: Final = "start it again, or fix the network; if it is permanently lost"
 # What OpenSSL says, here or in release 0.1.0 at the other end.
 _BY_CLOCK: Final = ("certificate is not yet valid", "certificate has expired", "certificate expired")
 _OTHER_CLOCK: Final = (
@@ -60,14 +60,14 @@ _OTHER_CLOCK: Final = (
     "(timedatectl set-ntp true; chronyc makestep): they connect by themselves then"
 )
 _LEARNER_NS: Final = 10 * _NS_PER_S  # one that joins is admitted before it listens
-_GETTING_WELL: Final = "that is done by itself; aspen status there tells how far it is"
+_GETTING_WELL: Final = "that is done by itself; aspen status there shows how far it is"
 _NOT_WELL: Final = "if that does not come: are they connected, and what does daemon.log say?"
 _NOBODY_KNOWS: Final = (
     "nothing was touched. Find out which node is right (aspen check on each, your backups), aspen member "
     "remove the others, empty their state directories, and let them join again"
 )
 _CLOCKS: Final = (
-    "reads here ask a majority each time, slower and still right, until the clocks have run alike for a "
+    "reads here ask a quorum each time, slower and still right, until the clocks have run alike for a "
     "minute; on both hosts see whether the time service corrects the clock (chronyc tracking, timedatectl "
     "timesync-status) and what is in /sys/devices/system/clocksource/clocksource0/current_clocksource; if "
     "several hosts complain of one, that one is wrong"
@@ -280,7 +280,7 @@ def _problems(
     if names:
         removals = "; ".join(f"aspen member remove {name}" for name in names)
         usual = f"{_LOST}: {removals}, then join another one"
-        told.append(ClusterProblem(f"{lost}; writes go on" if leader else lost, advice or usual))
+        told.append(ClusterProblem(f"{lost}; writes continue" if leader else lost, advice or usual))
     learners = {*configuration.learners, *configuration.learners_next}.difference(apart)
     told += [
         _lost_learner(row, _label(row["id"], rows))
@@ -331,8 +331,8 @@ def _lost_learner(row: Row, label: str) -> ClusterProblem:
     name, where = label, " ".join(row["addresses"])
     return ClusterProblem(
         f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
-        "start it, or mend the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "
-        f"it is lost for good: aspen member remove {name}",
+        "start it, or fix the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "
+        f"it is permanently lost: aspen member remove {name}",
     )
 
 

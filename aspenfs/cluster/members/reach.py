@@ -101,7 +101,7 @@ def describe_apart(
         cost = f"{name(other)} reaches no majority of the voters, so it cannot write files of 16 KiB or more"
     else:
         cost = "files and locks pass between them more slowly, through a third member"
-        advice, is_problem = f"all else works; to end it, {_MEND}", False
+        advice, is_problem = f"all else works; to fix it, {_MEND}", False
     return ClusterProblem(
         f"{name(one)} and {name(other)} cannot reach each other: {cost}", advice
     ), is_problem

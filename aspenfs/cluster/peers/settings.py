@@ -199,7 +199,7 @@ def read(directory: Path) -> PeerSettings | None:
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, AttributeError, InvalidArgument) as error:
-        advice = 'write it anew: {"format": 1, "name": …, "listen": "*:7420", "advertise": ["HOST:7420"]}'
+        advice = 'write it again: {"format": 1, "name": …, "listen": "*:7420", "advertise": ["HOST:7420"]}'
         raise Corrupt(str(path), 0, str(error), advice) from error
     return settings
 

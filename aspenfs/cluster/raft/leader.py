@@ -156,7 +156,7 @@ class Leader:
         too_much = uncommitted and uncommitted + size > limits.uncommitted_bytes_max
         if too_much or log.unapplied_bytes > limits.unapplied_bytes_max:
             raise errors.Overloaded(
-                f"{uncommitted} bytes of the log wait for a majority, {log.unapplied_bytes} to be applied"
+                f"{uncommitted} bytes of the log wait for a quorum, {log.unapplied_bytes} to be applied"
             )
         return self._append(entries)
 

@@ -28,7 +28,7 @@ LOST_HERE: Final = (
 LOST_ELSEWHERE: Final = (
     "Probably a node was started from an old copy of its state directory, or a disk lost what it had synced. "
     "Stop all nodes and keep their state directories. Then `aspen recover --force-new-cluster` on the node "
-    "that has most, or restore a backup, and let the others join anew with empty directories"
+    "that has most, or restore a backup, and let the others join again with empty directories"
 )
 
 _term = attrgetter("term")

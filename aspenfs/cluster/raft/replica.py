@@ -266,7 +266,7 @@ class Replica:
     def _no_quorum(self) -> errors.NoQuorum:
         leader, voters = self.raft.leader, len(self.raft.configuration.voters)
         cause = f"leader {leader} does not get it through" if leader else "there is no leader"
-        return errors.NoQuorum(f"no majority of {voters} voters has agreed in time: {cause}")
+        return errors.NoQuorum(f"no quorum of {voters} voters has agreed in time: {cause}")
 
     def synced(self, ticket: int, index: int) -> None:
         """Records that the writes up to `ticket` are durable, and that they ended with entry `index`."""

@@ -23,7 +23,7 @@ RESIDUE: Final = crc32c(bytes(4))  # of anything that is followed by its own CRC
 HEAD, TAIL = 5, -4  # the value lies between them
 
 _SEAL: Final = bytes([SEAL])
-_ADVICE: Final = "`aspen status` tells what to do"
+_ADVICE: Final = "`aspen status` shows what to do"
 _head: Final = Struct("<BI").pack
 _tail: Final = Struct("<I").pack
 

@@ -42,7 +42,7 @@ class StateQuarantine(NamedTuple):
     def error(self) -> Diverged:
         return Diverged(
             f"{self.cause} (entry {self.index}): nothing is answered from it; another one is being fetched, "
-            "`aspen status` tells how far that is"
+            "`aspen status` shows how far that is"
         )
 
 

@@ -25,7 +25,7 @@ VerifyEntry = Callable[[Command, Callable[[bytes], Record | None]], bool]  # wit
 
 _APPLY_AT_BYTES = OVERLAY_BYTES_MAX // 4
 _HELD_BYTES_MAX = 4 * OVERLAY_BYTES_MAX  # the most that a replay keeps in memory while the disk is full
-_ADVICE = "restore the state directory from another node or a backup; `aspen check` tells more"
+_ADVICE = "restore the state directory from another node or a backup; `aspen check` shows more"
 
 
 def replay(

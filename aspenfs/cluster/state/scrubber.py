@@ -73,7 +73,7 @@ class Scrubber:
         except Corrupt as error:
             self._damage.note(error)
         except (_GivenUp, Closed, StorageError) as error:
-            logger.info("the state was not looked over to its end: %s", error)
+            logger.info("the state was not checked completely: %s", error)
         else:
             logger.info(
                 "index=%d state looked over rows=%d damaged=%d",

@@ -51,7 +51,7 @@ class StateReplacement:
             return
         logger.error(
             "index=%d quarantine: %s (%s here, %s at nodes %s): it serves nothing until it has "
-            "fetched their state. If that does not come to its end, look at aspen status",
+            "fetched their state. If that does not finish, look at aspen status",
             marker.index,
             marker.cause,
             marker.found.hex()[:16] or "unreadable",

@@ -74,7 +74,7 @@ class _Tunnel:
                 self._running = None
                 control.close()
                 process.kill()
-                log.warning("iroh: the tunnel has ended with status %d", process.wait())
+                log.warning("iroh: the tunnel has exited with status %d", process.wait())
             process, control = self._running = self._start()
             socket.send_fds(control, [request], [end.fileno()])
             return process
@@ -106,7 +106,7 @@ async def _ask(request: Mapping[str, Any], kind: socket.SocketKind) -> socket.so
             process.kill()
             answer = b""
         if not answer:
-            raise OSError("the tunnel for Iroh has ended")
+            raise OSError("the tunnel for Iroh has exited")
         if answer[0]:
             raise OSError(answer[0], answer[1:].decode(errors="replace"))
         ours.recv(1)

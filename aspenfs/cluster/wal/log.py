@@ -459,7 +459,7 @@ class Wal:
     def _die(self, error: OSError) -> StorageError:
         with self._lock:
             if self._dead is None:
-                self._dead = SyncFailed(f"fdatasync of the log failed ({error}): this process must end")
+                self._dead = SyncFailed(f"fdatasync of the log failed ({error}): this process must exit")
             return self._dead
 
     def _update_synced_hint(self, synced: tuple[int, int]) -> None:

@@ -155,7 +155,7 @@ class RecoveredLog:
             self.hard_state = begin.hard_state
         elif begin.index != self.last_index:
             cause = (
-                f"it goes on after entry {begin.index}, but the segment before ends with {self.last_index}"
+                f"it continues after entry {begin.index}, but the segment before ends with {self.last_index}"
             )
             raise Corrupt(segment.name, FIRST_FRAME, cause, ADVICE)
         if begin.previous_synced:

@@ -213,7 +213,7 @@ class OnlineCheck:
         time.
         """
         if self._running:
-            raise errors.Busy("a check is under way; wait for its end")
+            raise errors.Busy("a check is under way; wait for it to finish")
         self._running = True
         try:
             return await self._check(call)
@@ -275,7 +275,7 @@ class OnlineCheck:
                 await self.replicas.fetch(digest)
         except (errors.Unavailable, errors.BucketError) as error:
             return str(error)
-        return "" if is_uploaded or self.chunk_store.has(digest) else "there is no room to keep it"
+        return "" if is_uploaded or self.chunk_store.has(digest) else "there is no space to keep it"
 
     def _is_named(self, digest: bytes) -> bool:
         """Returns whether the chunk is still referenced now; it may have become garbage during the check."""

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 _SHOWN: Final = 3
 _ALONE: Final = (
-    "reading that gives EIO, all else goes on. Restore a backup (aspen restore), or give it up: unmount, "
+    "reading that gives EIO, the rest works. Restore a backup (aspen restore), or give it up: unmount, "
     "then aspen check --offline --repair. Look at the disk too: it changes what it stores"
 )
 _SHARED: Final = (

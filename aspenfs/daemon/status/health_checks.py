@@ -62,8 +62,8 @@ class HealthChecks:
             # The count changes all the time; the cause is the same as long as it lasts.
             found.append(
                 ClusterProblem(
-                    "the disk is full: chunks of files are to be fetched when there is room",
-                    f"make room on it: {waiting} are waiting; meanwhile those files are read "
+                    "the disk is full: chunks of files are to be fetched when there is space",
+                    f"free some space on it: {waiting} are waiting; meanwhile those files are read "
                     "from the other nodes",
                 )
             )

@@ -29,11 +29,11 @@ log = logging.getLogger(__name__)
 
 # file in the state directory; exists until a nowsync mount has committed everything
 _MARKER: Final = "nowsync"
-_UNCLEAN: Final = "the last mount had the option nowsync, and ended before it could commit everything"
-_CRASHED: Final = "the previous daemon ended before it saw the last changes of these files committed"
+_UNCLEAN: Final = "the last mount had the option nowsync, and stopped before it could commit everything"
+_CRASHED: Final = "the previous daemon exited before it saw the last changes of these files committed"
 _PROBLEM: Final = ClusterProblem(
     "changes in files/ were lost after they had returned (mount option nowsync)",
-    "`aspen status` on that host lists the paths: repeat the work; `aspen sync` then fails once and ends "
+    "`aspen status` on that host lists the paths: repeat the work; `aspen sync` then fails once and clears "
     "this problem",
 )
 

@@ -33,7 +33,7 @@ Lines:  ID TYPE SUBJECT FIELD=VALUE...      ID is REVISION.ORDINAL
 @click.option("--type", "types", metavar="PATTERN", multiple=True, help="Only these types, as in 'files.*'.")
 @click.option("--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Begin with it.")
 @click.option("--after", metavar="ID", help="Begin after the event with this id.")
-@click.option("--count", metavar="N", type=click.IntRange(min=1), help="End after this many events.")
+@click.option("--count", metavar="N", type=click.IntRange(min=1), help="Exit after this many events.")
 @require_leader_option
 @click.option("--json", "as_json", is_flag=True, help="One CloudEvent on each line.")
 @click.pass_obj

@@ -31,8 +31,8 @@ PROVISIONAL: Final = 1 << 62  # plus its position: the revision of a transaction
 
 _LOSSES_MAX: Final = 1_024  # remembered for `wait`
 _NS_PER_MS: Final = 1_000_000
-_REVOKED: Final = "another node ended this node's delegations before its last changes were committed"
-_UNKNOWN: Final = "this node's delegations were ended while it was away: its last changes may be missing"
+_REVOKED: Final = "another node revoked this node's delegations before its last changes were committed"
+_UNKNOWN: Final = "this node's delegations were revoked while it was away: its last changes may be missing"
 _new = tuple.__new__
 
 
@@ -152,7 +152,7 @@ class SpeculativeWrites:
             self._is_ending = False
         self._link.check(())
         if lease := self.lease:
-            self.abandon(errors.Lost("this node has ended its delegations"))
+            self.abandon(errors.Lost("this node has released its delegations"))
             await self._wait_until(lambda: self.lease != lease)
         elif writer := writers.find(self._engine.overlay, self._node):
             with suppress(errors.LeaseNotFound):
@@ -284,7 +284,7 @@ class SpeculativeWrites:
             self._link.check(())
             left_ns = deadline_ns - self._clock.monotonic_ns()
             if left_ns <= 0:
-                cause = (self._queue and self._queue.stall) or "no majority has agreed in time"
+                cause = (self._queue and self._queue.stall) or "no quorum has agreed in time"
                 raise errors.NoQuorum(f"this node's last changes are not committed yet: {cause}")
             signal = self._event_factory()
             self._waiters.append(signal)

@@ -57,5 +57,5 @@ class Failures:
             f"{os.strerror(number)} ({self._facts.get('count', 1)} in all)"
         )
         return [
-            (cause, "check it and write it again; daemon.log lists each; this warning ends after an hour")
+            (cause, "check it and write it again; daemon.log lists each; this warning clears after an hour")
         ]

@@ -37,7 +37,7 @@ def test_more_than_a_disk_holds_is_moved_only_by_force(tmp_path: Path) -> None:
                 await nursery.start(node.store.run)
                 await settings.change(node.store, lambda _: ChunkSettings({1: place}, 1))
                 await node.store.txn([], [merge(TOTALS + pack_u64(1), add(0, 1), add(8, 1 << 62))])
-                with pytest.raises(errors.TooLarge, match="every host needs room"):
+                with pytest.raises(errors.TooLarge, match="every host needs space"):
                     await move(node, force=False)
                 assert settings.read(node.store).target == 1
                 await move(node, force=True)

@@ -160,7 +160,7 @@ async def test_chunks_move_to_a_store_to_another_and_back_across_failures():
 
         s[2].full = True
         await s.change(target=0)
-        await until(lambda: "no room" in str(s[2].objects.failure))
+        await until(lambda: "no space" in str(s[2].objects.failure))
         s[2].full = False
         await moved(s[3])
         assert not s.names(2)

@@ -175,7 +175,7 @@ def test_when_a_majority_is_full_the_writer_is_told_so_at_once() -> None:
         async with cluster(3) as nodes:
             nodes[2].full = nodes[3].full = True
             began = trio.current_time()
-            with pytest.raises(errors.NoSpace, match="node 2, 3 has no room"):
+            with pytest.raises(errors.NoSpace, match="node 2, 3 has no space"):
                 await nodes[1].create(b"f", chunk(1))
             with pytest.raises(errors.NoSpace):
                 await nodes[1].create(b"g", chunk(2))

@@ -31,7 +31,7 @@ def depose(store: NodeStore) -> None:
 
 def test_a_change_without_a_majority_is_sent_and_times_out(store: NodeStore) -> None:
     store.consensus.connect(network := Mock())
-    with pytest.raises(errors.NoQuorum, match="no majority yet"):
+    with pytest.raises(errors.NoQuorum, match="no quorum yet"):
         run(lambda: MemberManager(store, store.consensus).demote(2))
     assert [call[0] for call in network.mock_calls[-2:]] == ["send", "flush"]
 

@@ -1,4 +1,4 @@
-"""What is said of a cluster's health: who is lost, whether writes go on, what to do."""
+"""What is said of a cluster's health: who is lost, whether writes continue, what to do."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ def test_a_node_alone_and_a_whole_cluster_have_no_problems() -> None:
 def test_a_voter_that_is_lost_is_named_and_writes_go_on() -> None:
     rows = [row(1, "here"), row(2, "connected"), row(3, "unreachable")]
     (problem,) = problems(rows, Configuration((1, 2, 3)), 1, 1, NOW_NS)
-    assert problem.cause == "1 of 3 voters unreachable: n3; writes go on"
+    assert problem.cause == "1 of 3 voters unreachable: n3; writes continue"
     assert "aspen member remove n3" in problem.advice
 
 
@@ -66,7 +66,7 @@ def test_of_two_members_with_one_name_the_lost_one_is_named_by_its_id() -> None:
     """A disk was replaced, and its host has joined again under its name."""
     rows = [row(1, "here"), row(2, "unreachable") | {"name": "db"}, row(3, "connected") | {"name": "db"}]
     (problem,) = problems(rows, Configuration((1, 2, 3)), 1, 1, NOW_NS)
-    assert problem.cause == "1 of 3 voters unreachable: db (2); writes go on"
+    assert problem.cause == "1 of 3 voters unreachable: db (2); writes continue"
     assert "aspen member remove 2," in problem.advice
 
 
@@ -137,7 +137,7 @@ def test_a_node_that_is_refused_as_a_copy_is_told_so_and_nothing_else(code: str)
     (problem,) = problems(
         [row(1, "here"), refused, row(3, "connected")], Configuration((1, 2, 3)), 3, 1, NOW_NS
     )
-    assert problem.cause == "1 of 3 voters unreachable: n2; writes go on"
+    assert problem.cause == "1 of 3 voters unreachable: n2; writes continue"
     assert problem.advice.startswith(f"n2 is refused: n2 was seen before: {why}. Start it from its own")
 
 
@@ -145,7 +145,7 @@ def test_whose_release_is_too_old_is_told_to_install_another() -> None:
     old = row(2, "unreachable") | {"cause": "install a release", "code": OUTDATED, "refused": 2}
     rows = [row(1, "here"), old, row(3, "connected")]
     (problem,) = problems(rows, Configuration((1, 2, 3)), 3, 1, NOW_NS)
-    assert problem == ("1 of 3 voters unreachable: n2; writes go on", "n2 is refused: install a release")
+    assert problem == ("1 of 3 voters unreachable: n2; writes continue", "n2 is refused: install a release")
     (problem,) = problems([row(1, "here"), old], Configuration((1, 2)), 0, 1, NOW_NS)
     assert problem == ("no quorum: 1 of 2 voters unreachable: n2", "n2 is refused: install a release")
     rows = [row(1, "unreachable") | {"cause": old["cause"], "code": OUTDATED, "refused": 2}, row(2, "here")]

@@ -24,4 +24,4 @@ def test_the_tunnel_behaves_like_a_socket(name, tmp_path) -> None:
         command, cwd=ROOT, env={**os.environ, "SECRET": "1"}, capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stderr
-    assert done.stderr == ("iroh: the tunnel has ended with status -9\n" if name == "killed" else "")
+    assert done.stderr == ("iroh: the tunnel has exited with status -9\n" if name == "killed" else "")

@@ -356,7 +356,7 @@ def test_a_segment_that_skips_entries_is_refused() -> None:
     wal._last_index = 30
     wal.append(WalFrameKind.ENTRY, 2, 31, bytes(2100))
     wal.close()
-    with pytest.raises(Corrupt, match="goes on after entry 30"):
+    with pytest.raises(Corrupt, match="continues after entry 30"):
         open_wal(disk, segment_bytes=SMALL)
 
 

@@ -28,7 +28,7 @@ def test_a_survivor_goes_on_as_a_new_cluster(own_cluster: Cluster) -> None:
     three.kill()
     one.wait_leaderless()
     backup = str(one.base / "survivor.aspen")
-    assert "majority" in one.refused("backup", backup)
+    assert "quorum" in one.refused("backup", backup)
     assert not os.path.exists(backup)
     assert b"chunks" in one.aspen("backup", "--stale", backup)
     assert b"is whole" in one.aspen("backup", "--verify", backup)
@@ -50,7 +50,7 @@ def test_a_survivor_goes_on_as_a_new_cluster(own_cluster: Cluster) -> None:
     # An old member comes back: it finds nobody, and does not get in.
     members = one.aspen("member", "list").decode()
     two.start()
-    assert "majority" in two.refused("kv", "put", "app/db", "from the past")
+    assert "quorum" in two.refused("kv", "put", "app/db", "from the past")
     two.kill()
     assert one.aspen("member", "list").decode() == members
 

@@ -52,7 +52,7 @@ def test_reads_go_on_for_the_duration_and_then_name_the_cause():
             linearizable = pool.submit(here.refused, "kv", "get", "k")
             for said in pool.map(lambda script: refusal(lambda: here.sh(script, timeout_s=90)), REFUSED):
                 assert TIMED_OUT in said
-            assert "majority" in linearizable.result()
+            assert "quorum" in linearizable.result()
         assert "No locks" in refusal(lambda: here.sh("flock -n files/lock true", timeout_s=90))
         here.restart("-o", "outage_reads=5s")  # the refusals alone took longer
         assert TIMED_OUT in refusal(lambda: here.sh(f"{AS_USER} cat secrets/secret/db", timeout_s=90))

@@ -46,7 +46,7 @@ def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_readin
             assert TIMED_OUT in each.result()
         told = waiting[-1].result()
         assert time.monotonic() - begun < 2 * PATIENCE_S + SPARE_S  # bash looks the name up, then opens it
-    assert "majority" in told
+    assert "quorum" in told
     assert "`aspen status` shows which voters are missing" in told
     status = third.status()
     assert status is not None
@@ -63,7 +63,7 @@ def test_when_one_of_three_is_away_everybody_says_so_and_writes_go_on(cluster: C
     leader = cluster.wait_leader()
     away, other = (node for node in cluster if node is not leader)
     away.kill()
-    cause = f"1 of 3 voters unreachable: n{away.number}; writes go on"
+    cause = f"1 of 3 voters unreachable: n{away.number}; writes continue"
     statuses: list[dict[str, Any]] = []
 
     def says_so() -> bool:

@@ -173,7 +173,7 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
         finally:
             os.kill(keeper, signal.SIGCONT)
     assert unmounting.returncode == 0
-    assert "the daemon ends" in unmounted.new_log()
+    assert "the daemon exits" in unmounted.new_log()
     # A keeper would kill a daemon that a busy machine holds up for so short a time.
     service = Service(unmounted, "nokeeper", WATCHDOG_USEC="200000")
     assert any("READY" in service.hear() for _ in range(2_000))

@@ -81,7 +81,7 @@ def test_a_move_to_the_disks_names_the_host_that_is_down() -> None:
             node.join(cluster.ticket())
         third.stop()
         said = aspen(first, "chunks", "move", "local")
-        assert said.startswith(b"all chunks are on the disks of a majority")
+        assert said.startswith(b"all chunks are on the disks of a quorum")
         assert b"n3 has not confirmed its copy" in said
         third.start()
         cluster.wait_for(lambda: first.call("chunks.status")["incomplete"] == [])

@@ -330,7 +330,7 @@ def test_check_opens_the_sealed_rows_and_status_shows_a_pass(alone: Mount, aspen
     assert json.loads(aspen("check --json"))["totals"]["sealed_rows"] >= 3
     assert "secrets:" not in aspen("status")
     deadline_s = time.monotonic() + 30
-    while "secrets: a pass seals the rows anew" not in aspen("status"):  # a pass may end before the look
+    while "secrets: a pass re-encrypts the rows" not in aspen("status"):  # a pass may end before the look
         assert time.monotonic() < deadline_s
         aspen("secrets write sys/rotate")
     aspen("secrets seal")

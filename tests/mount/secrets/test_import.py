@@ -157,7 +157,7 @@ def test_an_interrupted_import_goes_on(there: Api, here: Mount) -> None:
         assert wait_for(lambda: place.exists() and len(list(place.iterdir())) > 5, 60)
         run.send_signal(signal.SIGINT)
         assert run.stderr is not None
-        assert b"goes on from here" in run.stderr.read()
+        assert b"continues from here" in run.stderr.read()
     assert run.returncode == 130
     assert 5 < len(list(place.iterdir())) < 201
     told = take(here, there, "many")["secrets"]

@@ -103,7 +103,7 @@ def test_a_kill_a_restart_and_a_failover_at_each_step_lose_no_secret(own_cluster
         cluster.wait_shown("cat secrets/secret/* || true", "1" * written)
         assert ask(third, "read", "sys/key-status")["term"] == written
     cluster.extend()
-    cluster.wait_for(lambda: b"seals the rows anew" not in node.aspen("status", check=False), 150)
+    cluster.wait_for(lambda: b"re-encrypts the rows" not in node.aspen("status", check=False), 150)
     node.aspen("secrets", "seal")
     node.aspen("secrets", "unseal", stdin=shares)
     node.aspen("check")

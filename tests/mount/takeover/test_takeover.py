@@ -235,7 +235,7 @@ def test_a_restart_says_that_it_has_ended_a_backup(kept: Mount, here: Path) -> N
         next(pieces)
         (warning,) = json.loads(kept.aspen("restart", "--json"))["warnings"]
     kept.await_successor()
-    assert "ended a running backup" in warning
+    assert "a running backup" in warning
 
 
 def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path) -> None:
@@ -293,7 +293,7 @@ def test_a_request_that_kills_two_daemons_gets_eio_and_a_bug_is_survived(kept: M
     arm(kept, "getxattr before 2")
     assert failure(os.getxattr, here, "user.x") == errno.EIO
     kept.await_successor()
-    assert "a request may have ended two daemons" in kept.new_log()
+    assert "a request may have crashed two daemons" in kept.new_log()
     arm(kept, "getxattr bug")
     assert failure(os.getxattr, here, "user.x") == errno.ENODATA
     kept.await_successor()
@@ -311,7 +311,7 @@ def test_a_restart_that_fails_leaves_the_mount_as_it_was(kept: Mount, here: Path
         )
         kept.await_successor()
         assert failed.returncode == 1
-        assert "Address already in use; the mount goes on as it was before" in failed.stderr
+        assert "Address already in use; the mount continues as it was before" in failed.stderr
         file.write(b"goes on")
     assert not os.statvfs(here).f_flag & os.ST_NOEXEC
     assert "http" not in (kept.state / "mount.json").read_text()
@@ -389,7 +389,7 @@ def test_umount_during_the_pause_frees_the_state() -> None:
 def test_a_mount_without_its_keeper_goes_on_and_says_so() -> None:
     with started() as mount:
         assert kill_keeper(mount.state)
-        assert wait_for(lambda: b"keeper of this mount has ended" in mount.aspen("status"), 10)
+        assert wait_for(lambda: b"keeper of this mount has exited" in mount.aspen("status"), 10)
         refused = run(mount, str(BIN / "aspen"), "restart")
         assert (refused.returncode, "has no keeper" in refused.stderr) == (1, True)
         mount.stop()

@@ -47,7 +47,7 @@ def client_restart(world: World, rng: random.Random) -> None:
 
 def client_crash(world: World, rng: random.Random) -> None:
     """SIGKILL for the daemon of a client alone, several times, under the same programs."""
-    world.explain(r"a successor starts", r"may have happened", r"may have ended two daemons")
+    world.explain(r"a successor starts", r"may have happened", r"may have (ended|crashed) two daemons")
     world.explain(r"was being written when")
     host = rng.choice(world.clients)
     with _programs(world, rng, host, rng.choice(world.nodes)) as events:

@@ -59,7 +59,7 @@ def handover(world: World, rng: random.Random) -> None:
 def crash(world: World, rng: random.Random) -> None:
     """SIGKILL for the daemon alone, and for some successors as they start, under the same programs."""
     world.explain(r"a successor starts", r"successor has failed: it was killed by signal 9")
-    world.explain(r"may have happened", r"may have ended two daemons", r"was not committed when")
+    world.explain(r"may have happened", r"may have (ended|crashed) two daemons", r"was not committed when")
     world.explain(r"\blost\b", r"secrets are sealed")
     node, start_s = rng.choice(world.nodes), 0.0
     with _programs(world, rng, node) as faults:
@@ -97,7 +97,7 @@ def tunnel(world: World, rng: random.Random) -> None:
 
 def kill_tunnels(world: World, hosts: list[Node]) -> None:
     """Kills the tunnel of each host, and returns when each has a new one."""
-    world.explain(r"the tunnel has ended with status -9")
+    world.explain(r"the tunnel has (ended|exited) with status -9")
     killed = [(host, find_tunnels(host.pid)) for host in hosts]
     for _, (pid,) in killed:
         os.kill(pid, signal.SIGKILL)

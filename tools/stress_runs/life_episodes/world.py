@@ -42,7 +42,7 @@ WORKERS: Final = 3
 TOPIC: Final = "jobs"
 REPOSITORY: Final = "forge/app.git"
 # The warnings that a member explains which is down or cut off.
-ABSENT: Final = (r"unreachable", r"no majority")
+ABSENT: Final = (r"unreachable", r"no (majority|quorum)")
 _COMPLAINT: Final = re.compile(r"^.*(?: WARNING | ERROR | CRITICAL |Traceback).*$", re.MULTILINE)
 
 Item = TypeVar("Item")

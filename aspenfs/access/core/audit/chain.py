@@ -90,7 +90,7 @@ class ChainVerifier:
         if before is not None and before.chain and sha256(before.chain + found[1]).digest() != link.chain:
             yield f"record {link.record} was changed, or the one before it"
         elif self._heads.get(link.record, link.chain) != link.chain:
-            yield f"record {link.record} is not the one that the cluster knows: the trail was written anew"
+            yield f"record {link.record} is not the one that the cluster knows: the trail was rewritten"
 
     def end(self) -> Iterator[ChainFinding]:
         """Yields a defect if the trail ends before the newest trusted link. Call it after the last file."""

@@ -250,7 +250,7 @@ def _mark(user: PasswordUser) -> str:
 def repetition_due_s(token: Token, now_ns: int) -> float:
     """Returns the seconds until a token's login should be repeated. Raises AccessDenied if it cannot be."""
     if _PASSWORD_MARK not in token.login:
-        raise errors.AccessDenied("permission denied: this token ends at its expiry")
+        raise errors.AccessDenied("permission denied: this token cannot be renewed")
     return (token.expires_ns - now_ns) / 1e9 - min(token.ttl_s / 2, _REPEAT_AHEAD_S)
 
 

@@ -84,9 +84,9 @@ def _cause(rest: str) -> str:
     if first in "“”„«»\u2018’'`":
         return f'{first} is no quote here; text stands between two "'
     if first == '"':
-        return 'a " that no other " ends on the same line'
+        return 'a " that no other " closes on the same line'
     if rest.startswith("/*"):
-        return "a comment that no */ ends"
+        return "a comment that no */ closes"
     return f"{first!r} does not belong here"
 
 
@@ -115,7 +115,7 @@ class _Reader:
             body = self._body("}", 1)
             last = self._take()
             if last.kind != "end":
-                refuse(last.line, f"{_shown(last)} stands behind the end")
+                refuse(last.line, f"{_shown(last)} follows the end")
             return body
         return self._body("", 0)
 

@@ -185,7 +185,7 @@ def _rule(path: str, body: HclBody, line: int) -> AclRule:
         if len(item.keys) > 1:
             refuse(item.line, f"{item.keys[1]} does not belong behind {word}")
         if word in said:
-            refuse(item.line, f"{word} stands here a second time")
+            refuse(item.line, f"{word} appears twice")
         said[word] = item
     shortest, longest = (_seconds(said.get(f"{end}_wrapping_ttl")) for end in ("min", "max"))
     if longest and longest < shortest:

@@ -407,7 +407,7 @@ class Seal:
         """
         if self.is_resealing and not self._store.alone and self._store.level < SAFE_PASSES:
             raise errors.Conflict(
-                "the rows are being sealed anew, and a member with release 0.2.0 or older could lose them by "
+                "rows are being re-encrypted, and a member with release 0.2.0 or older could lose them by "
                 "a second rotation: wait until `aspen status` shows no pass, or upgrade all members"
             )
         return await self._change_keyring("rotated")

@@ -114,7 +114,7 @@ class RekeyHandler:
             return await self._begin_rekey(SecretsOperation.READ, {})
         parts, new = await self._seal.share_anew(attempt["n"], attempt["t"])
         if self._rekey is not attempt or self._verification is not None:
-            raise errors.Conflict("another request has ended this rekey")
+            raise errors.Conflict("another request has finished or cancelled this rekey")
         answer = {
             "complete": True,
             "nonce": attempt["nonce"],
@@ -242,7 +242,7 @@ class RekeyHandler:
         if await self._offer("generate-root", attempt, data) is None:
             return self._show_root("")
         if self._root is not attempt:
-            raise errors.Conflict("another request has ended this root generation")
+            raise errors.Conflict("another request has finished or cancelled this root generation")
         self._root = None
         token = await self._opened().root_token("hvs." + self._password(len(attempt["otp"]) - len("hvs.")))
         mixed = bytes(one ^ other for one, other in zip(token.encode(), attempt["otp"].encode(), strict=True))

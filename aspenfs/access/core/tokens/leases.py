@@ -116,7 +116,7 @@ class SecretLeases:
         # Its revocation may have looked for leases too early.
         if await self._environment.holder(caller) is None:
             await self._expire(id_)
-            raise errors.AccessDenied("permission denied: the token has ended during the request")
+            raise errors.AccessDenied("permission denied: the token became invalid during the request")
         warnings = [capped_warning("TTL", lease.duration_s, ttl_s)] if ttl_s < lease.duration_s else []
         lease = replace(lease, id=id_, duration_s=ttl_s, renewable=held.renewable)
         return replace(response, lease=lease, warnings=[*response.warnings, *warnings])

@@ -43,7 +43,7 @@ async def copy_records(
                 text = f"the audit device {name}/ cannot write {device['file_path']}: {error.strerror}"
                 if name not in problems:
                     log.warning("%s", text)
-                problems[name] = ClusterProblem(text, "mend the file; `aspen audit tail` has all records")
+                problems[name] = ClusterProblem(text, "fix the file; `aspen audit tail` has all records")
 
 
 def _append(path: str, batch: bytes) -> None:

@@ -315,7 +315,7 @@ class AuditTrail:
         return ClusterProblem(
             f"the disk of the audit trail {self._directory} is {'nearly ' if left else ''}full",
             f"free some space there: {after}reading and writing secrets fails with ENOSPC, and nothing else, "
-            "until there is room",
+            "until there is space",
         )
 
 

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 1.0  # between two looks at the file after a failure
 _HANG_S: Final = 10.0  # for which the mount command waits for the file's disk
 _PAUSE_S: Final = 0.1  # after a read that found no majority
-_NO_MAJORITY: Final = f"no majority of the voters has answered in {UNSEAL_MAJORITY_S} s"
+_NO_MAJORITY: Final = f"no quorum of the voters has answered in {UNSEAL_MAJORITY_S} s"
 
 
 class AutoUnseal:

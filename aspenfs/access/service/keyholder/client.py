@@ -120,7 +120,7 @@ class KeyProcess:
             return await self._answer()
         except (trio.BrokenResourceError, ConnectionError, EOFError):
             await self.end()
-            log.warning("the process with the keys has ended: the secrets are sealed here")
+            log.warning("the process with the keys has exited: the secrets are sealed here")
             raise errors.Sealed from None
 
     async def _answer(self) -> Any:

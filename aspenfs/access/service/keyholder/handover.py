@@ -38,7 +38,7 @@ DESCRIPTOR: Final = "secrets"  # its name for the keeper, in all releases
 _MAJORITY_S: Final = 1.0  # of the pause; the successor has waited for a majority already
 _FILE_S: Final = 1.0  # likewise, for the file system of the unseal file
 _SEALED: Final = (
-    "the secrets are sealed, since their keys have ended with the previous daemon: run `aspen secrets unseal`"
+    "the secrets are sealed, since their keys were lost with the previous daemon: run `aspen secrets unseal`"
 )
 
 

@@ -31,7 +31,7 @@ def line_options(command: F) -> F:
         type=Duration("ttl", allows_zero=False),
         default="32d",
         show_default=True,
-        help="The token ends when it was not used for this long.",
+        help="The token expires if it is not used for this long.",
     )
     quiet = click.option("-q", "--quiet", is_flag=True, help="Print the credentials alone.")
     return ttl(address_option(quiet(command)))
@@ -62,7 +62,7 @@ def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bo
         click.echo(f"on the host of the client {made['client']} run this line; it is shown only now:")
         click.echo(f"  {command}")
         click.echo(
-            f"its token ends after {unused} without use, or with: aspen client revoke {made['client']}"
+            f"its token expires after {unused} without use; to revoke: aspen client revoke {made['client']}"
         )
     _warn_sealed(made)
     if made["is_capped"]:
@@ -187,7 +187,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     ]
     connected = {session["client"] for session in found["sessions"]}
     rows += [
-        (one["name"], one["export"], "not connected" if one["expires"] else "token ended", *"-----")
+        (one["name"], one["export"], "not connected" if one["expires"] else "token invalid", *"-----")
         for one in found["clients"]
         if one["name"] not in connected
     ]
@@ -216,7 +216,7 @@ def revoke(settings: GlobalOptions, name: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def evict(settings: GlobalOptions, which: str, as_json: bool) -> None:
-    """End a client's session, which frees its locks.
+    """Close a client's session, which frees its locks.
 
     Its token stays valid, so it connects again at once. To keep it out, use `aspen client revoke`.
     """
@@ -229,4 +229,4 @@ def evict(settings: GlobalOptions, which: str, as_json: bool) -> None:
         print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
         return
     for session in found["sessions"]:
-        click.echo(f"session {session['id']} of {session['client']} at {session['member']} is ended")
+        click.echo(f"session {session['id']} of {session['client']} at {session['member']} is closed")

@@ -119,7 +119,7 @@ and unless it replaces one, {LINE_JSON}.
     "--outage-reads",
     "outage_s",
     type=Duration(unit_ms=1000),
-    help="Without a member, clients go on reading what they have read before for this long: 5s to 365d, or "
+    help="Without a member, clients keep reading what they have read before for this long: 5s to 365d, or "
     "0. Revocations do not reach them meanwhile.",
 )
 @click.option(

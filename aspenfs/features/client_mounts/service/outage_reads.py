@@ -48,7 +48,7 @@ class ClientOutageReads:
 
     def end(self) -> None:
         if self._has_begun:
-            log.info("a member with a majority is back, and reads are current again")
+            log.info("a member with a quorum is back, and reads are current again")
             self._remote.drop_caches()  # the kernel may have superseded answers
         self._polls = 0
         if self._current_s == -math.inf:  # the cache was empty, so it needs no refresh first
@@ -74,7 +74,7 @@ class ClientOutageReads:
         self._polls += 1
         if self.serves_copy:
             if self._polls == _SILENT_POLLS:
-                log.info("no member with a majority: reads come from the cache for %d s", self._left_s())
+                log.info("no member with a quorum: reads come from the cache for %d s", self._left_s())
             for scope in self._waiting:
                 scope.cancel()
         elif self._has_begun and self._current_s > -math.inf:
@@ -123,7 +123,7 @@ class ClientOutageReads:
 
     def warnings(self) -> list[tuple[str, str]]:
         """Returns a cause and advice during an outage."""
-        advice = "bring a member with a majority back"
+        advice = "bring a member with a quorum back"
         if self.serves_copy:
             end = utc(time.time_ns() + int(self._left_s() * 10**9))
             cause = f"outage_reads: the mount reads what it has read before until {end}"

@@ -340,7 +340,7 @@ class Registry:
         new, old = await tokens.by_accessor(auth["accessor"]), await tokens.by_accessor(accessor)
         try:
             if new is None or old is None:
-                raise errors.Conflict(f"the token of {client} has ended meanwhile: try again")
+                raise errors.Conflict(f"the token of {client} has just become invalid: try again")
             if overlap_s > auth["lease_duration"]:
                 raise errors.InvalidArgument(
                     f"the overlap must not be longer than the new token's TTL, {auth['lease_duration']} s"
@@ -364,7 +364,7 @@ class Registry:
     async def revoke(self, client: str, by: CallerCredentials) -> None:
         if (await self._storage()).stat(_CLIENTS + client) is None:
             raise errors.NotFound(
-                f"there is no client {client}: `aspen client list` shows those that exist; to end one that "
+                f"there is no client {client}: `aspen client list` shows them all; to revoke one that "
                 "logs in, disable its identity"
             )
         await self._remove([client], by)

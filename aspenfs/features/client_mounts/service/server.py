@@ -311,7 +311,7 @@ class ClientServer:
 
     def _send_elsewhere(self, cause: errors.AspenError) -> None:
         for channel in self._channels.values():
-            channel.give_up("the member cannot reach a majority", returns=False)
+            channel.give_up("the member cannot reach a quorum", returns=False)
 
     async def _check_channels(self) -> None:
         contact, former = self.contact(), self._contact

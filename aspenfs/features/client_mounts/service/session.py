@@ -288,7 +288,7 @@ class Session:
             try:
                 await self._release(opened, stores=False)
             except errors.AspenError as error:
-                log.warning("clients: a file of an ended session was not closed: %s", error)
+                log.warning("clients: a file of a terminated session was not closed: %s", error)
 
 
 async def _close_secret(secret: OpenFile, *, stores: bool) -> None:

@@ -487,7 +487,7 @@ class RemoteFile(OpenFile):
                 files.note_loss("files", inode)
         if after_crash and inode.table.tree == SECRETS and flags & os.O_ACCMODE:
             # One of its writes may have failed, and then close(2) must not store the rest.
-            file.end = errors.Lost("this secret was being written when the previous daemon ended")
+            file.end = errors.Lost("this secret was being written when the previous daemon exited")
         files.add(file)
         if file.late_error is not None:
             files.keep_error(file, file.late_error)

@@ -139,5 +139,5 @@ class RemoteSecret(RemoteValue):
 
     async def release(self) -> None:
         if self._is_discarded:
-            self.end = self.end or errors.Lost("this secret was not written to its end")
+            self.end = self.end or errors.Lost("this secret was not written completely")
         await super().release()

@@ -71,7 +71,7 @@ class _GrpcHandlers:
             metadata = dict(context.invocation_metadata() or ())
             try:
                 if (client := self._clients.get(context.peer())) is None:
-                    raise EtcdError(StatusCode.UNAVAILABLE, "aspenfs: the connection has ended")
+                    raise EtcdError(StatusCode.UNAVAILABLE, "aspenfs: the connection was closed")
                 token = metadata.get("token") or metadata.get("authorization", "")
                 caller = api.caller(client, token, needs_leader=metadata.get("hasleader") == "true")
                 await client.wait_turn()

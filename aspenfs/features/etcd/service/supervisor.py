@@ -79,7 +79,7 @@ class EtcdSupervisor:
             while not self._draining.is_set():
                 began = trio.current_time()
                 try:
-                    self._failure = f"its process ended with status {await self._run_process()}"
+                    self._failure = f"its process exited with status {await self._run_process()}"
                 except (OSError, errors.Unavailable) as error:
                     self._failure = f"its process cannot start: {error}"
                 if self._draining.is_set():

@@ -169,7 +169,7 @@ Examples:
 def empty(
     settings: GlobalOptions, path: str | None, older_than: int | None, everything: bool, as_json: bool
 ) -> None:
-    """Delete for good what was removed at and below PATH. It works on a full disk."""
+    """Permanently delete what was removed at and below PATH. It works on a full disk."""
     if everything == (path is not None or older_than is not None):
         raise click.UsageError("give a PATH, --older-than or both, or else --all")
     top = None if path is None else translate(settings, "trash.empty", path)

@@ -48,7 +48,7 @@ class InodeStats:
         if record is None:
             ghost = self.deleted.get(ino)
             if ghost is None and ino in self.in_doubt:
-                raise errors.Lost(f"inode {ino} was not committed when the previous daemon ended")
+                raise errors.Lost(f"inode {ino} was not committed when the previous daemon exited")
             if ghost is None:
                 raise errors.NotFound(f"inode {ino}")
             return ghost

@@ -327,7 +327,7 @@ def delete(settings: GlobalOptions, name: str, yes: bool) -> None:
 def gc(settings: GlobalOptions, name: str, keep_s: int | None, force: bool, as_json: bool) -> None:
     """Repack the repository NAME, and drop objects that have long been unreachable.
 
-    Pushes and clones go on meanwhile. It also happens in the background.
+    Pushes and clones continue meanwhile. It also happens in the background.
     """
     found = ask_patiently(settings, "gc", name=name, keep_s=keep_s, force=force)
     if as_json:

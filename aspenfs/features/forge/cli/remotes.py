@@ -178,7 +178,7 @@ Examples:
     "--prune/--no-prune", default=None, help="Delete refs that the source lacks.  [new mirrors: prune]"
 )
 @click.option("--push", is_flag=True, help="Push NAME to the address instead of fetching from it.")
-@click.option("--stop", is_flag=True, help="End the mirroring. The repository stays.")
+@click.option("--stop", is_flag=True, help="Stop mirroring. The repository stays.")
 @click.option("--yes", is_flag=True, help="Do not ask before refs are overwritten.")
 @json_option
 @click.pass_obj
@@ -208,7 +208,7 @@ def mirror(
             _confirm(settings, name, wanted["address"], push)
     found = ask_patiently(settings, "mirror", name=name, stop=stop, **wanted)
     if found["mirror"] and found["mirror"]["error"]:
-        advice = f"`aspen forge mirror {name}` tries again; with --stop it ends the mirroring"
+        advice = f"`aspen forge mirror {name}` tries again; --stop turns mirroring off"
         raise Failure(found["mirror"]["error"], advice=advice)
     if as_json:
         print_json(found)

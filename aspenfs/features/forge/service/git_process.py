@@ -103,7 +103,7 @@ async def stream_git(
         raise group.exceptions[0] from None  # that of `sink`
     finally:
         await children.end(process)
-    raise errors.Busy(f"git was ended after {timeout_s} s: do this in a clone")
+    raise errors.Busy(f"git was killed after {timeout_s} s: do this in a clone")
 
 
 async def capture_git(
@@ -203,5 +203,5 @@ async def run_with_rlimits(
     if code in (-signal.SIGKILL, -signal.SIGXCPU):
         return [f"verifying it takes more than {seconds} s, or more memory than this host has"]
     if b"No space left on device" in printed or b"Out of diskspace" in printed:
-        raise errors.NoSpace(f"no room in {directory} to verify a pack")
-    return printed.decode(errors="replace").strip().splitlines() or [f"{command[0]} ended with {code}"]
+        raise errors.NoSpace(f"no space in {directory} to verify a pack")
+    return printed.decode(errors="replace").strip().splitlines() or [f"{command[0]} exited with code {code}"]

@@ -272,7 +272,7 @@ async def _git(path: Path, *arguments: str, timeout_s: int = LONG_S) -> bytes:
             timeout_s=timeout_s,
         )
     except errors.Busy:
-        raise errors.Unavailable(f"git {arguments[0]} did not end within {timeout_s} s") from None
+        raise errors.Unavailable(f"git {arguments[0]} did not finish within {timeout_s} s") from None
     if done.cut:
         raise errors.TooLarge(f"the list of refs is longer than {LISTING_BYTES_MAX} bytes")
     if done.code:

@@ -28,7 +28,7 @@ FILES_MAX: Final = 10_000
 IDLE_S: Final = 24 * 3600
 FREE_BYTES_MIN: Final = 2 * RESERVE_BYTES  # left for the log and the state
 ROOM_CHECK_S: Final = 0.05
-_NO_ROOM: Final = "this host's disk has no room for git's files: free some space, or use another host"
+_NO_ROOM: Final = "this host's disk has no space for git's files: free some space, or use another host"
 
 
 class RepositoryFile(NamedTuple):

@@ -78,7 +78,7 @@ class ScratchRepository:
             return done.stdout
         if "No space left" in done.stderr or "Out of diskspace" in done.stderr:
             raise _no_room(self.path.parent)
-        cause = f"git {arguments[0]} ended with {done.code}: {done.stderr.strip()[-300:]!a}"
+        cause = f"git {arguments[0]} exited with code {done.code}: {done.stderr.strip()[-300:]!a}"
         raise errors.Corrupt("repository", 0, cause, "no object was dropped; run `aspen forge fsck`")
 
     async def count_objects(self) -> int:
@@ -115,7 +115,7 @@ async def scratch_in(directory: Path) -> AsyncIterator[ScratchRepository]:
 
 
 def _no_room(directory: Path) -> errors.NoSpace:
-    return errors.NoSpace(f"no room in {directory} for a copy of the repository: free space on that disk")
+    return errors.NoSpace(f"no space in {directory} for a copy of the repository: free space on that disk")
 
 
 async def _write(content: StoredBytes, start: int, size: int, target: Path) -> None:

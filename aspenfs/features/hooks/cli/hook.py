@@ -238,7 +238,7 @@ def pause(settings: GlobalOptions, name: str) -> None:
 @click.argument("name")
 @click.pass_obj
 def resume(settings: GlobalOptions, name: str) -> None:
-    """Go on after a pause, or retry a failed event at once."""
+    """Resume after a pause, or retry a failed event at once."""
     _ask(settings, "pause", name=name, paused=False)
 
 

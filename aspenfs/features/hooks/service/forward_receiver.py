@@ -166,7 +166,7 @@ class ForwardReceiver:
             finally:
                 stream.close()
         except (Broken, OSError, errors.AspenError) as error:
-            log.debug("hooks: a forward's connection has ended: %s", error)
+            log.debug("hooks: a forward's connection was closed: %s", error)
         except Exception:
             log.exception("hooks: a forward's connection failed")
 

@@ -219,10 +219,10 @@ class HookScheduler:
                     ClusterProblem(f"no node can run the hook {name}", "`aspen hook list` gives the reasons")
                 )
             elif state == "blocked":
-                advice = f"mend its handler, then `aspen hook redrive {name}` or `aspen hook discard {name}`"
-                found.append(ClusterProblem(f"the hook {name} has no room for more dead letters", advice))
+                advice = f"fix its handler, then `aspen hook redrive {name}` or `aspen hook discard {name}`"
+                found.append(ClusterProblem(f"the hook {name} has no space for more dead letters", advice))
             elif state == "paused" and (now := self.registry.progress(name)).is_refused:
-                advice = f"mend the receiver, then `aspen hook resume {name}`; or `aspen hook remove {name}`"
+                advice = f"fix the receiver, then `aspen hook resume {name}`; or `aspen hook remove {name}`"
                 found.append(
                     ClusterProblem(f"the hook {name} was paused by its receiver: {now.error}", advice)
                 )

@@ -43,8 +43,8 @@ def _watch(
         descendants.send([-pid], number)  # its group
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     if event is None:
-        return f"ended after the timeout of {timeout_s:g} s"
-    return OK if not code else f"exit code {code}" if code > 0 else f"ended by signal {-code}"
+        return f"killed after the timeout of {timeout_s:g} s"
+    return OK if not code else f"exit code {code}" if code > 0 else f"killed by signal {-code}"
 
 
 def main() -> None:

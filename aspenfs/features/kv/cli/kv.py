@@ -125,7 +125,7 @@ def _warn_of_leftovers(key: bytes) -> None:
     """Warns if a key has a carriage return or byte order mark, as from a list saved on Windows, or the path
     of a mount before it. They may be intended, so they stay.
     """
-    mend = "dos2unix mends a file of such keys"
+    mend = "dos2unix fixes a file of such keys"
     mountpoint, _, below = key.partition(b"/kv/")
     if key.endswith(b"\r"):
         leftover = f"ends in a carriage return; {mend}"
@@ -210,7 +210,7 @@ def get(
 ) -> None:
     """Print the value of KEY: its bytes, with nothing added.
 
-    Only on a terminal a line end is added, where the value has none.
+    On a terminal, a newline is added if the value has none.
     """
     descriptor = user_files.output_descriptor(output)
     if output in ("json", "yaml") or (as_json and descriptor != 1):
@@ -251,7 +251,7 @@ Examples:
 @click.argument("key", type=KeyParam())
 @click.argument("value", required=False)
 @click.option("--file", metavar="FILE", help="Read the value from FILE.")
-@click.option("--lease", type=NATURAL, default=0, help="The key goes when this lease ends.")
+@click.option("--lease", type=NATURAL, default=0, help="Delete the key when this lease expires.")
 @json_option
 @base64_option
 @click.pass_obj
@@ -374,7 +374,7 @@ Examples:
     default=0,
     help="Instead of OLD: only if KEY was last changed at this revision (mod_revision).",
 )
-@click.option("--lease", type=NATURAL, default=0, help="The key goes when this lease ends.")
+@click.option("--lease", type=NATURAL, default=0, help="Delete the key when this lease expires.")
 @json_option
 @base64_option
 @click.pass_obj
@@ -423,7 +423,7 @@ def cas(
         state = "absent" if found is None else f"at revision {found.mod_revision}, version {found.version}"
         raise Failure(
             f"{escape_bytes(name)}: compare failed: it is {state}, not {wanted}",
-            advice="read it again and decide anew; nothing was changed",
+            advice="read it again before you retry; nothing was changed",
             exit_code=EXIT_COMPARE_FAILED,
             name="CompareFailed",
         )

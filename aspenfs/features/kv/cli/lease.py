@@ -24,9 +24,9 @@ Try:
 """
 )
 def lease() -> None:
-    """Keys that go away by themselves: they are deleted when their lease ends.
+    """Keys with a TTL: they are deleted when their lease expires or is revoked.
 
-    A lease ends when its time has passed without a keepalive, or when it is revoked. Time in which the
+    A lease expires when its TTL has passed without a keepalive. Time in which the
     cluster has no leader does not count.
     """
 
@@ -58,7 +58,7 @@ def grant(settings: GlobalOptions, ttl: int, lease_id: int | None, as_json: bool
 @json_option
 @click.pass_obj
 def revoke(settings: GlobalOptions, lease_id: int, as_json: bool) -> None:
-    """End the lease ID now and delete its keys."""
+    """Revoke the lease ID now and delete its keys."""
     with failures(), settings.client() as client:
         try:
             client.call("lease.revoke", lease=lease_id)
@@ -78,13 +78,13 @@ Examples:
 """
 )
 @click.argument("lease_id", metavar="ID", type=POSITIVE)
-@click.option("--once", is_flag=True, help="Restart the lease's time once and end.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @json_option
 @click.pass_obj
 def keepalive(settings: GlobalOptions, lease_id: int, once: bool, as_json: bool) -> None:
-    """Keep the lease ID alive: its time starts anew, three times per TTL, until interrupted.
+    """Keep the lease ID alive: renew it three times per TTL, until interrupted.
 
-    Without --once it waits through outages and restarts of the daemon. Exit code 1: the lease has ended.
+    Without --once it waits through outages and restarts of the daemon. Exit code 1: the lease is lost.
     """
 
     def report(error: Exception) -> None:

@@ -23,13 +23,13 @@ COMMAND's environment:
   ASPEN_LOCK_TOKEN  the fencing token: greater for each later holder
   ASPEN_LOCK_KEY    the holder's key; the token is its create revision
 
-Processes that COMMAND leaves running are ended before the release. Only a daemon with a session of its own
+Processes that COMMAND leaves running are killed before the release. Only a daemon with a session of its own
 (setsid) stays, and only if COMMAND exits by itself.
 
 \b
-Exit codes: that of COMMAND (128 + N if signal N ended it), or
+Exit codes: that of COMMAND (128 + N if signal N killed it), or
   124       --timeout has passed; COMMAND did not run
-  125       the lease was lost; COMMAND was ended
+  125       the lease was lost; COMMAND was killed
   126, 127  COMMAND cannot be run, was not found
 """
 

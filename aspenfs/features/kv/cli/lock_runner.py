@@ -68,7 +68,7 @@ class LockRunner:
 
     def __exit__(self, *_: object) -> None:
         if not self._claim.release():
-            click.echo(f"aspen: could not release {self._title}; it ends with its lease", err=True)
+            click.echo(f"aspen: could not release {self._title}; it expires with its lease", err=True)
 
     def acquire(self, timeout_s: float | None) -> KeyRecord:
         """Waits until the claim is first in the queue, and returns its record. Raises Failure at the timeout

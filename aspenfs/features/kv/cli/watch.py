@@ -24,7 +24,7 @@ Examples:
   aspen kv watch app/
   aspen kv watch --exact app/db/host
   aspen kv watch --json app/ | jq -r 'select(.type == "put") | .key'
-  aspen kv watch --from-revision 1207 app/       replays what came after, then goes on
+  aspen kv watch --from-revision 1207 app/       replays what came after, then continues
 
 \b
 Lines:  REVISION put KEY VALUE        (long or binary values are cut or escaped here; not with --json)
@@ -58,7 +58,7 @@ def watch(
     """Print each change of the keys that begin with PREFIX, until interrupted.
 
     Changes come in order, once they are committed, and none is left out: when the daemon restarts
-    or the node is cut off from the majority, the watch waits and goes on where it was.
+    or the node is cut off from the quorum, the watch waits and resumes where it stopped.
     """
     start = key_bytes(prefix, key_base64)
     if exact and not start:
@@ -80,7 +80,7 @@ def watch(
             raise Failure(
                 f"what changed after revision {max(seen, 0)} is compacted, or was cut off by a "
                 f"restore; a watch can begin at revision {error.oldest}",
-                advice="list the keys (`aspen kv ls`) and watch anew: changes may have been missed",
+                advice="list the keys (`aspen kv ls`) and watch again: changes may have been missed",
                 name="Compacted",
             ) from None
 

@@ -149,15 +149,15 @@ def ls(settings: GlobalOptions, path: str, as_json: bool) -> None:
 @click.command("rm")
 @click.argument("path", type=SecretPath())
 @_versions
-@click.option("--all", "everything", is_flag=True, help="The secret with all versions, for good.")
+@click.option("--all", "everything", is_flag=True, help="The secret with all versions, permanently.")
 @click.pass_obj
 def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: bool) -> None:
     """Delete the newest version of a secret, or those that you name; `undelete` brings them back.
 
-    With KV version 1, the secret is removed for good.
+    With KV version 1, the secret is removed permanently.
     """
     if everything and versions:
-        raise click.UsageError("--all removes every version for good: it does not go with --versions")
+        raise click.UsageError("--all removes every version permanently: it does not go with --versions")
     secret = Secret.at(settings, path)
     if everything or not (secret.has_versions or versions):
         ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
@@ -180,7 +180,7 @@ def undelete(settings: GlobalOptions, path: str, versions: Sequence[int]) -> Non
 @_versions
 @click.pass_obj
 def destroy(settings: GlobalOptions, path: str, versions: Sequence[int]) -> None:
-    """Remove the values of versions for good; name them."""
+    """Remove the values of versions permanently; name them."""
     if not versions:
         raise click.UsageError("name the versions: --versions NUMBER")
     _change(settings, "destroy", path, versions)

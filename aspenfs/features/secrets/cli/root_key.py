@@ -47,7 +47,7 @@ def replace_root(
     """Replace the root key, and write its shares to the new file FILE.
 
     Former shares, openers and disks open nothing that is sealed afterwards. Older backups still need the
-    former shares. Batch tokens and the sessions of browsers end.
+    former shares. Batch tokens and the sessions of browsers are revoked.
 
     First run `aspen member remove` for a lost host, and `aspen ca rotate`: every unsealed member gets the new
     key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep FILE and

@@ -37,7 +37,7 @@ COMMANDS: Final = {
     "ls": (_KV, "ls", "List secrets."),
     "rm": (_KV, "rm", "Delete versions; undelete brings them back."),
     "undelete": (_KV, "undelete", "Bring deleted versions back."),
-    "destroy": (_KV, "destroy", "Remove versions for good."),
+    "destroy": (_KV, "destroy", "Remove versions permanently."),
     "history": (_KV, "history", "List the versions of a secret."),
     "import": (
         "aspenfs.features.secrets.cli.vault_import.command",
@@ -136,7 +136,7 @@ def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -
         print_json(status)
         return
     if status["sealed"]:
-        click.echo(f"{status['progress']} of {status['t']} shares: go on with `aspen secrets unseal`")
+        click.echo(f"{status['progress']} of {status['t']} shares: continue with `aspen secrets unseal`")
     else:
         click.echo("the secrets are open on this host")
     for name, member in status.get("members", {}).items():
@@ -154,7 +154,7 @@ def _next_share(given: int, needed: int) -> str | None:
     require_outside_mounts(
         sys.stdin,
         "move the file to this host's own disk, which works while it is sealed, and give it from there; then "
-        "end these shares with `aspen secrets replace-root`",
+        "invalidate these shares with `aspen secrets replace-root`",
     )
     while line := sys.stdin.buffer.readline(_LINE_BYTES_MAX):  # the writer may keep the pipe open
         if len(line) == _LINE_BYTES_MAX:

@@ -148,8 +148,8 @@ _for_whom = _options(
         for rule, words in zip(
             RULES,
             (
-                "all but those below a name that ends so",
-                "those below a name that ends so",
+                "all but those below a name with this suffix",
+                "those below a name with this suffix",
                 "all but those below a name that matches",
                 "those below a name that matches",
                 "all but those below a comment that matches",
@@ -323,7 +323,7 @@ def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMe
         raise errors.NotFound(f"it is not encrypted for {', '.join(sorted(missing))}")
     groups = [[key for key in group if key.recipient not in gone] for group in metadata.groups]
     if added and len(groups) > 1:
-        raise errors.NotSupported("it has several key groups: encrypt it anew to add somebody to one")
+        raise errors.NotSupported("it has several key groups: encrypt it again to add somebody to one")
     known = {key.recipient for key in groups[0]}
     more: list[MasterKey] = [key for key in creation_rules.age_group(added) if key.recipient not in known]
     return creation_rules.metadata([[*groups[0], *more], *groups[1:]], metadata.selection, metadata.threshold)

@@ -118,6 +118,4 @@ def run_editor(command: Sequence[str], path: Path) -> None:
     finally:
         signal.signal(signal.SIGINT, former)
     if done.returncode:
-        raise errors.InvalidArgument(
-            f"the editor ended with exit code {done.returncode}: nothing was written"
-        )
+        raise errors.InvalidArgument(f"the editor exited with code {done.returncode}: nothing was written")

@@ -71,7 +71,7 @@ def _printed(command: str) -> bytes:
     except (OSError, ValueError) as error:
         raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: can not be run: {error}") from None
     if done.returncode:
-        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: ended with exit code {done.returncode}")
+        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: exited with code {done.returncode}")
     return done.stdout
 
 

@@ -43,7 +43,7 @@ _DENIED: Final = "its owner may not issue it"
 _REFUSED: Final = "it is revoked, or its role or issuer cannot renew it"
 _OVERDUE: Final = "no node has renewed it in time"
 _ADVICE: Final = (
-    "daemon.log has the path and the cause of each: fix that, or have the owner request it anew; "
+    "daemon.log has the path and the cause of each: fix that, or have the owner request it again; "
     "`aspen secrets delete PATH` revokes and removes one that is no longer needed"
 )
 

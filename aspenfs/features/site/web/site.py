@@ -243,7 +243,7 @@ class Site:
         elif error is not None and is_sign_in:
             refusal = str(error)
         elif error is not None and _cookie_name(visit) in visit.request.cookies:
-            refusal = "your session has ended, or its token has expired or was revoked: sign in again"
+            refusal = "your session or its token has expired, or the token was revoked: sign in again"
         values = {"refusal": refusal, "after": after, **(await self._logins.offered())._asdict()}
         return WebPage("sign_in.html", values, 200 if error is None else 401)
 

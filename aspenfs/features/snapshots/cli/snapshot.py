@@ -160,11 +160,11 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
 
 @snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot delete before-upgrade\n\n{EXIT_CODES_HELP}")
 @click.argument("names", metavar="[NAME]...", nargs=-1, shell_complete=_complete_name)
-@click.option("--all", "everything", is_flag=True, help="All snapshots. A schedule goes on.")
+@click.option("--all", "everything", is_flag=True, help="All snapshots. A schedule continues.")
 @json_option
 @click.pass_obj
 def delete(settings: GlobalOptions, names: tuple[str, ...], everything: bool, as_json: bool) -> None:
-    """Delete snapshots for good. It works on a full disk, and goes on if you interrupt it."""
+    """Delete snapshots permanently. It works on a full disk, and continues if you interrupt it."""
     if everything == bool(names):
         raise click.UsageError("give the names of snapshots, or else --all")
     result = _request(settings, "delete", names=list(map(_text, names)), all=everything)

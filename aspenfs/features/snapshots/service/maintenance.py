@@ -69,7 +69,7 @@ class SnapshotsMonitor:
         found = [_PAUSED] if is_paused else []
         if missed:
             period, due_s = missed[0]
-            advice = "it needs a majority, room on the disks and right clocks; try `aspen snapshot create`"
+            advice = "it needs a quorum, free disk space and correct clocks; try `aspen snapshot create`"
             if count >= SNAPSHOTS_MAX:
                 advice = f"there are {count:,} snapshots, which is the most: delete some"
             due = f"{datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M} UTC"

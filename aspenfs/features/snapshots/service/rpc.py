@@ -166,7 +166,7 @@ class SnapshotControl:
                 f"a path of {tree.decode()}/ is restored within it: use cp to take it elsewhere"
             )
         if self._is_restoring:
-            raise errors.Busy("another restore is running on this node: wait for its end")
+            raise errors.Busy("another restore is running on this node: wait for it to finish")
         is_verbose = is_verbose or is_dry_run
         quiet = [one for one in OF_RESTORES if one == UNCHANGED or not (is_verbose or one == SKIPPED)]
         report = Report(call, quiet)

@@ -75,7 +75,7 @@ class CommandSupervisor:
         """
         code = self._process.wait()
         descendants.end(spared=self._inherited)
-        os.write(2, b"aspen: the process that starts the commands has died; ending them and the consumer\n")
+        os.write(2, b"aspen: the process that starts the commands has died; killing them and the consumer\n")
         if code < 0:
             os.kill(os.getpid(), -code)
         os._exit(1)

@@ -78,7 +78,7 @@ def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: 
     type=click.IntRange(1, model.PARTITIONS_MAX),
     default=1,
     metavar="N",
-    help="So many members of a partitioned group can work at once. Default: 1.",
+    help="This many members of a partitioned group can work at once. Default: 1.",
 )
 @options.topic_settings
 @options.of_topic
@@ -107,7 +107,9 @@ def set_(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> 
 def delete(settings: "GlobalOptions", name: str, as_json: bool, yes: bool) -> None:
     """Delete a topic with its messages and groups. Dead-letter topics stay."""
     if not yes and (count := _call(settings, "show", topic=name).result["messages"]):
-        raise Failure(f"topic {name} is not empty (messages: {count})", advice="--yes deletes them for good")
+        raise Failure(
+            f"topic {name} is not empty (messages: {count})", advice="--yes deletes them permanently"
+        )
     _change(settings, as_json, "delete", topic=name)
 
 
@@ -187,7 +189,7 @@ def publish(
 
     A line loses only its newline, unless the input is UTF-16 or --text is given.
 
-    The messages are committed when the command ends. With --producer, an interrupted command can be run again
+    The messages are committed when the command exits. With --producer, an interrupted command can be rerun
     on the same input: no message is published twice.
     """
     _exclusive({"MESSAGE": texts, "--file": file is not None, "--null": null, "--text": is_text})
@@ -261,7 +263,7 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
     type=click.IntRange(1, options.WORKERS_MAX),
     default=1,
     metavar="N",
-    help="Run so many commands at once.",
+    help="Run this many commands at once.",
 )
 @click.option(
     "--retry-delay",
@@ -273,8 +275,8 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 @click.option(
     "--name", "member", metavar="NAME", help="In a partitioned group: replace the member of this name."
 )
-@click.option("-f", "--follow", is_flag=True, help="Wait for new messages, for ever.")
-@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="End after so many messages.")
+@click.option("-f", "--follow", is_flag=True, help="Wait for new messages, until interrupted.")
+@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Exit after this many messages.")
 @click.option("--partition", type=options.NUMBER, metavar="N", help="Without a group: only this partition.")
 @click.option("--offset", type=options.NUMBER, metavar="N", help="Without a group: begin here.")
 @click.option("--from-end", is_flag=True, help="Without a group: begin with the next new message.")
@@ -298,7 +300,7 @@ def consume(
     """Print messages, or run a command for each.
 
     Without --group it reads the topic and changes nothing. With --group a message is acknowledged once it is
-    printed, or once COMMAND has ended with 0; without --follow it ends when the group has no lag. Messages
+    printed, or once COMMAND has exited with 0; without --follow it exits when the group has no lag. Messages
     that retention removed first are reported on standard error.
 
     With --follow it outlasts outages and restarts of the daemon, however long. Without, it gives up when one
@@ -306,7 +308,7 @@ def consume(
 
     COMMAND gets the payload on standard input, and ASPEN_TOPIC, ASPEN_GROUP, ASPEN_PARTITION, ASPEN_OFFSET,
     ASPEN_KEY, ASPEN_ATTEMPT, ASPEN_TOKEN and ASPEN_HEADER_<NAME>. SIGTERM lets running commands finish.
-    When the consumer ends or is killed, every process that its commands have started is ended too.
+    When the consumer exits or is killed, every process that its commands have started is killed too.
     """
     if command is not None and not command.strip():
         raise click.UsageError("--exec is empty, and would acknowledge every message")
@@ -441,7 +443,7 @@ def seek_group(
 ) -> None:
     """Move a group's offset, to skip messages or to get them again.
 
-    Consumers may go on running. What they hold of a moved partition can no longer be acknowledged.
+    Consumers may keep running. What they hold of a moved partition can no longer be acknowledged.
     `aspen topic lag` shows the offsets.
     """
     if to_start + to_end + (offset is not None) != 1:

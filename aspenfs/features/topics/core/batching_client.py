@@ -166,9 +166,7 @@ class BatchingClient:
                 cause = str(error)
             await host.wait(host.event(), _RETRY_S)
         cause = cause or "there is no leader"
-        raise errors.NoQuorum(
-            f"no majority confirmed the request in time ({cause}); it may still take effect"
-        )
+        raise errors.NoQuorum(f"no quorum confirmed the request in time ({cause}); it may still take effect")
 
 
 def _outcome(error_name: str, value: Any) -> Any:

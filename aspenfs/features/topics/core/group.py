@@ -201,7 +201,7 @@ class ConsumerGroup:
     def member(self, number: int) -> GroupMember:
         if number not in self.members:
             raise errors.Stale(
-                "this member is fenced: its session ended, or another took its name; join again"
+                "this member is fenced: its session expired, or another took its name; join again"
             )
         return self.members[number]
 

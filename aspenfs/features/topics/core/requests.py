@@ -130,7 +130,7 @@ def _group(draft: PendingTxn, topic: str, name: str) -> tuple[ConsumerGroup, Seq
 def configure_group(draft: PendingTxn, topic: str, name: str, settings: Mapping[str, Any]) -> None:
     group, _ = _group(draft, topic, name)
     if settings.get("mode", group.settings.mode) != group.settings.mode:
-        raise errors.InvalidArgument(f"group {name} is {group.settings.mode} for good: create another group")
+        raise errors.InvalidArgument(f"group {name} is always {group.settings.mode}: create another group")
     group.settings = group.settings._replace(**settings)
 
 

@@ -130,7 +130,7 @@ class LineFile(OpenFile):
                     decide = topics.ack if place.kind is TopicPathKind.ACK else topics.extend
                     refused += await decide(place.topic, place.group, ids)
         if refused:
-            raise errors.Stale(f"the lease {refused[0]} has ended")
+            raise errors.Stale(f"the lease {refused[0]} has expired")
 
     def _verdict(self, line: bytes) -> tuple[str, int]:
         found = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())

@@ -204,7 +204,7 @@ def test_a_stream_stays_logged_in_while_its_token_and_its_password_hold(quick, k
         assert await stay(first) == (first, pytest.approx(50, abs=1))
         secrets.clock.advance_ms(55_000)
         second, _ = await stay(first)
-        with pytest.raises(errors.AccessDenied, match="ends at its expiry"):
+        with pytest.raises(errors.AccessDenied, match="this token cannot be renewed"):
             await stay(ordinary)
         secrets.clock.advance_ms(55_000)
         with pytest.raises(errors.AccessDenied, match="expired"):

@@ -59,7 +59,7 @@ def test_text_as_editors_and_pages_leave_it_means_the_same(change: Any) -> None:
     [
         ("path “a” {}", "line 1: “ is no quote here"),
         ("\n\npath 'a' {}", "line 3: ' is no quote here"),
-        ('path "a {}\n', 'line 1: a " that no other " ends on the same line'),
+        ('path "a {}\n', 'line 1: a " that no other " closes on the same line'),
         ('path "a" {\n', "line 2: a name is missing before the end of the text"),
         ('path "a" { x = [1 2] }', "line 1: ] is missing before 2"),
         ('path "a" { x = read }', 'line 1: read needs quotes: "read"'),
@@ -69,7 +69,7 @@ def test_text_as_editors_and_pages_leave_it_means_the_same(change: Any) -> None:
         ('a = "\\q"', "line 1: "),
         ("a = 1\0", "line 1: '\\x00' does not belong here"),
         ("a = 123456789012345678901234567890", "line 1: a number of more than 20 digits"),
-        ('{"a": 1} b', "line 1: b stands behind the end"),
+        ('{"a": 1} b', "line 1: b follows the end"),
         ('{"a": 1,\n"b" 2}', "line 2: "),
         ('{"a" {}}', "line 1: : is missing behind"),
         ("}", "line 1: a name is missing before }"),

@@ -206,7 +206,7 @@ def test_the_older_words_are_understood() -> None:
         ('paths "a" {}', "line 1: paths is unknown"),
         (
             'path "a" {\n capabilities = ["read"]\n capabilities = ["list"]\n}',
-            "line 3: capabilities stands here a second",
+            "line 3: capabilities appears twice",
         ),
         ('path "a" { capabilities = [1] }', "line 1: capabilities needs a list of texts"),
         ('path "a" { policy = "wirte" }', "line 1: policy can be deny, read, write, sudo"),

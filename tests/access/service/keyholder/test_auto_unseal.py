@@ -69,7 +69,7 @@ def test_the_mount_is_ready_with_open_secrets_and_waits_30_s_for_a_majority(run,
         warning = await host.unseal.ready()
         assert host.seal.is_open
         assert trio.current_time() == pytest.approx(ready_at_s, abs=1.2)
-        assert ("no majority" in warning) == (majority_at_s > ready_at_s)
+        assert ("no quorum" in warning) == (majority_at_s > ready_at_s)
         assert host.unseal.problem() is None
 
     run(case)

@@ -207,7 +207,7 @@ def test_a_process_that_dies_at_its_start_leaves_the_node_sealed(
     with pytest.raises(errors.Sealed):
         trio.run(keys.ask, "found", 1, 1)
     assert keys._process is None
-    assert "has ended" in caplog.text
+    assert "has exited" in caplog.text
 
 
 def test_a_process_that_does_not_answer_is_ended() -> None:

@@ -53,7 +53,7 @@ def test_output_is_bounded_and_the_event_need_not_be_read() -> None:
 
 
 def test_the_timeout_ends_a_program() -> None:
-    assert run("/bin/sleep", "100", timeout_s=0.05).error == "ended after the timeout of 0.05 s"
+    assert run("/bin/sleep", "100", timeout_s=0.05).error == "killed after the timeout of 0.05 s"
 
 
 def test_what_a_program_leaves_in_its_group_is_killed() -> None:

@@ -297,7 +297,7 @@ async def test_status_reports_a_hook_that_is_blocked_or_of_a_later_release(scene
     store, running = scene.registry.store, scene.running(scene.members[0], unreachable)
     await store.txn([], [put(b"h/p/h", rows.HookProgress(dead=rows.DEAD_MAX).encode())])
     await attempt(scene.recorder(scene.first, 1), 50, "no")
-    assert "no room for more dead letters" in str(running.problems())
+    assert "no space for more dead letters" in str(running.problems())
     await store.txn([], [put(rows.key(rows.DECLARATION, "h"), b"new_field = 1")])
     with trio.move_on_after(10):
         await running.run()

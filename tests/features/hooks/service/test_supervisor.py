@@ -15,8 +15,8 @@ from aspenfs.features.hooks.service import supervisor
     ("command", "timeout_s", "verdict"),
     [
         (["/bin/sh", "-c", "test $(umask) = 0022"], 100, supervisor.OK),
-        (["/bin/sh", "-c", "kill -KILL $$"], 100, "ended by signal 9"),
-        (["/bin/sleep", "100"], 0, "ended after the timeout of 0 s"),
+        (["/bin/sh", "-c", "kill -KILL $$"], 100, "killed by signal 9"),
+        (["/bin/sleep", "100"], 0, "killed after the timeout of 0 s"),
         (["/dev/null"], 100, "cannot start /dev/null: Permission denied"),
     ],
 )

@@ -619,7 +619,7 @@ def test_a_watch_that_would_have_to_skip_says_so(shell: Shell) -> None:
     watch = shell.process("kv", "watch", "--from-revision", "1")
     _, said = watch.communicate(timeout=DEADLINE_SECONDS)
     assert watch.returncode == MISSING
-    assert b"watch anew" in said
+    assert b"watch again" in said
 
 
 def test_keys_complete_one_component_at_a_time(shell: Shell) -> None:

@@ -189,7 +189,7 @@ def test_what_is_wrong_with_the_keys_is_said_by_place(run: Run, secret: Path, tm
         ({"SOPS_AGE_KEY": KEYS[0][:-1]}, "SOPS_AGE_KEY: line 1: a damaged identity"),
         ({"SOPS_AGE_KEY_FILE": "key.txt"}, "key.txt: line 2: a damaged identity"),
         ({"SOPS_AGE_KEY_FILE": "none.txt"}, "none.txt: No such file"),
-        ({"SOPS_AGE_KEY_CMD": "false"}, "SOPS_AGE_KEY_CMD: ended with exit code 1"),
+        ({"SOPS_AGE_KEY_CMD": "false"}, "SOPS_AGE_KEY_CMD: exited with code 1"),
         ({"SOPS_AGE_KEY_CMD": "no-such-program"}, "SOPS_AGE_KEY_CMD: can not be run"),
     ):
         assert cause in run("decrypt", "app.yaml", **variables, code=1).stderr
@@ -328,7 +328,7 @@ def test_the_text_is_private_and_in_memory(edit: Run, secret: Path, tmp_path: Pa
     ("script", "code", "cause"),
     [
         ("true", 0, "nothing was changed"),
-        ('sed -i s/hunter2/lost/ "$1"; exit 3', 1, "the editor ended with exit code 3: nothing was written"),
+        ('sed -i s/hunter2/lost/ "$1"; exit 3', 1, "the editor exited with code 3: nothing was written"),
         ('echo "a: b: c" >> "$1"', 1, "app.yaml: nothing was written"),
         ('echo "sops: mine" >> "$1"', 1, "encrypted already"),
         (': > "$1"', 1, "an empty file"),

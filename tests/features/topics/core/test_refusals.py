@@ -51,7 +51,7 @@ def after_a_valid_message(**fields: Any) -> dict[str, Any]:
         ("download", {"upload": b"a"}, "16 bytes"),
         ("download", {"upload": UNKNOWN}, "was removed"),
         ("read", {"offsets": [0], "id": 999}, "created again"),
-        ("configure_group", {"group": "g", "mode": "partitioned"}, "competing for good"),
+        ("configure_group", {"group": "g", "mode": "partitioned"}, "always competing"),
         ("delete_group", {"group": "other"}, "no group"),
         ("join", {"group": "g", "name": "a"}, "has no members"),
         ("receive", {"group": "p"}, "join it"),

@@ -45,7 +45,7 @@ class SeekableZlibStream:
         state.
         """
         if number * BLOCK_BYTES >= self.size:
-            raise corrupt_pack_error(self._states[0][1], "a delta points behind the end of its base")
+            raise corrupt_pack_error(self._states[0][1], "a delta points beyond the end of its base")
         while (found := _blocks.get((self._key, number))) is None:
             await self._inflate(min(number, len(self._states) - 1))
         return found
@@ -78,7 +78,7 @@ class SeekableZlibStream:
                 number, start = divmod(offset, BLOCK_BYTES)
                 piece = memoryview(await self.block(number))[start : start + size]
                 if not piece:
-                    raise corrupt_pack_error(self._states[0][1], "a delta points behind the end of its base")
+                    raise corrupt_pack_error(self._states[0][1], "a delta points beyond the end of its base")
                 result[place : place + len(piece)] = piece
                 offset, size, place = offset + len(piece), size - len(piece), place + len(piece)
             if not count % _STEP:

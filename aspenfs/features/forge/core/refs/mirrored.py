@@ -21,7 +21,7 @@ def check_not_mirrored(repository: Repository, ref: bytes) -> None:
     if mirror.get("prune") and not mirror.get("push") and ref.startswith(NAMESPACES):
         raise errors.NotPermitted(
             f"{name} is a mirror, whose next update would undo this: "
-            f"push to its source, or end the mirroring with `aspen forge mirror {name} --stop`"
+            f"push to its source, or stop mirroring with `aspen forge mirror {name} --stop`"
         )
 
 

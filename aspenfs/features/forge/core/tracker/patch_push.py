@@ -80,7 +80,7 @@ class PatchPush:
         InvalidArgument for a deletion or symbolic ref, an unknown branch, or an invalid option.
         """
         if change.new is None or change.new.startswith(SYMBOLIC):
-            raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
+            raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` closes a patch")
         self._repository, self._issues, self._who = repository, IssueStore(repository), who
         self._name, self._commit, self._number = change.name, change.new, NUMBER_MAX if trial else 0
         self._trial, self._source = trial, source

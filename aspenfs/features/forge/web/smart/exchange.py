@@ -87,7 +87,7 @@ class HttpExchange:
             if not packed and not self._inflater.eof:
                 raise errors.InvalidArgument("the body ends within its gzip stream")
         if self._inflater.unused_data or await self._raw():
-            raise errors.InvalidArgument("the body goes on after its gzip stream")
+            raise errors.InvalidArgument("the body continues after its gzip stream")
         return b""
 
     # --- the answer ---

@@ -125,7 +125,7 @@ class UploadPackServer:
         async with self._turn(visitor), self._copies.of(repository) as path:
             code, stderr = await stream_git(path, [*command, "."], sink, stdin=stdin)
         if code:
-            raise errors.RemoteFailure(stderr.strip() or f"git ended with the code {code}")
+            raise errors.RemoteFailure(stderr.strip() or f"git exited with code {code}")
 
     def _turn(self, visitor: Visitor) -> AbstractAsyncContextManager[None]:
         return (self._anonymous_turns if visitor.is_anonymous else self._turns).take()

@@ -187,7 +187,7 @@ class AccessImport:
         assert self._plan is not None
         if theirs.get("disabled") or any(map(self._plan.restricts_others, self._all_policies(theirs))):
             self._hindrance = ImportResult(
-                FAILED, f"{path} restricts logins there, but would not here: mend it first"
+                FAILED, f"{path} restricts logins there, but would not here: fix it first"
             )
 
     def _all_policies(self, theirs: JSON) -> set[str]:

@@ -171,7 +171,7 @@ class ImportRun:
             again.run(wanted)
             only_here = list(there.only_here(here, self._renames))
         except (Refused, Failure, errors.AspenError) as error:  # the first run's notes must still be shown
-            self._note("mounts", "sys", ImportResult(FAILED, f"the comparison has ended early: {error}"))
+            self._note("mounts", "sys", ImportResult(FAILED, f"the comparison has stopped early: {error}"))
             return
         for (kind, path), result in again._results.items():
             first = self._results.get((kind, path))
@@ -466,7 +466,7 @@ def import_(
         except Failure as failure:  # made by a thread, which does not know of --json
             raise Failure(failure.message, advice=failure.advice, name=failure.name) from None
         except KeyboardInterrupt:
-            click.echo("aspen: interrupted; the same command goes on from here", err=True)
+            click.echo("aspen: interrupted; the same command continues from here", err=True)
             raise
     if as_json:
         more = {"notes": run.notes, "left_behind": run.left_behind, "compared": run.compared}

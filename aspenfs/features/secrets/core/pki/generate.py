@@ -160,7 +160,7 @@ async def _generate_root(
     await mount.change(decide, certificate_rows(certificate))
     warnings = [*lasting.warnings, *([] if urls else [NO_URLS]), *path_warning(length), *made.warnings]
     if not (data.get("ttl") or data.get("not_after")):
-        warnings.append(f"no ttl was given: this issuer ends at {rfc3339(lasting.not_after_s)}")
+        warnings.append(f"no ttl was given: this issuer expires at {rfc3339(lasting.not_after_s)}")
     answer = output_formats.certificate(data, der, [der], made.exported)
     answer.pop("ca_chain")
     answer |= {

@@ -140,7 +140,7 @@ def _validity(mount: PkiMount, data: Mapping[str, Any], authority: PkiAuthority,
     is_shortened = lasting.not_after_s == until.not_after_s and bool(data.get("ttl") or data.get("not_after"))
     if is_shortened:
         lasting.warnings.append(
-            f"the certificate ends with that of its issuer, at {lifetime.rfc3339(until.not_after_s)}"
+            f"the certificate expires with that of its issuer, at {lifetime.rfc3339(until.not_after_s)}"
         )
     return lasting
 

@@ -79,8 +79,8 @@ async def test_a_damaged_entry_is_reported_as_damage(stored: bytes, call: str, c
     [
         (b"no zlib", 0, "decompressing"),
         (zlib.compress(b"ab"), 0, "too early"),
-        (zlib.compress(b"abc"), 3, "behind the end"),
-        (zlib.compress(b"abc"), BLOCK_BYTES, "behind the end"),
+        (zlib.compress(b"abc"), 3, "beyond the end"),
+        (zlib.compress(b"abc"), BLOCK_BYTES, "beyond the end"),
     ],
 )
 @in_trio

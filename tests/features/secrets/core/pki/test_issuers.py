@@ -88,7 +88,7 @@ def test_an_intermediate_ends_with_its_issuer_and_has_what_is_asked_for() -> Non
         )
         assert response.data is not None
         assert response.data["expiration"] == root["expiration"]
-        assert any("ends with that of its issuer" in warning for warning in response.warnings)
+        assert any("expires with that of its issuer" in warning for warning in response.warnings)
         made = certificate(response.data["certificate"])
         assert made.subject.rfc4514_string() == "CN=From CSR,OU=Ops"
         found = made.extensions.get_extension_for_class(x509.NameConstraints)
