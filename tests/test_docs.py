@@ -60,22 +60,25 @@ def test_the_generated_reference_is_current_in_any_environment(tmp_path: Path) -
     assert done.returncode == 0, done.stderr
 
 
-def test_decisions_and_design_pages_that_the_code_cites_exist() -> None:
+def test_decisions_that_the_code_cites_exist() -> None:
     code = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "aspenfs").rglob("*.py"))
     decisions = re.findall(r"^## (\d+)\. ", prose(ROOT / "docs/dev/decisions.md"), re.MULTILINE)
     assert set() < set(re.findall(r"\bADR\s+0*(\d+)", code)) <= set(decisions)
-    assert not [page for page in re.findall(r"docs/dev/[\w/-]+\.md", code) if not (ROOT / page).exists()]
 
 
-def test_pages_that_the_code_names_exist() -> None:
-    sources = [path for place in ("aspenfs", "tests", "tools") for path in (ROOT / place).rglob("*.py")]
-    found = {
-        (page, str(source.relative_to(ROOT)))
-        for source in sources
-        for page in re.findall(r"docs/[a-z]+/[\w-]+|docs/[\w-]+(?=\.md)", source.read_text(encoding="utf-8"))
-    }
+def test_pages_and_headings_that_the_code_names_exist() -> None:
+    """The data in tests/ is left out, since it records earlier releases and other projects."""
+    places = ("aspenfs/**/*", "tools/**/*", "tests/**/*.py", "tests/mutants/*", "*.toml")
+    sources = [path for place in places for path in ROOT.glob(place) if "__pycache__" not in path.parts]
+    named = re.compile(r"docs/(?<![\w/]docs/)([\w/-]+\.md)(?:#([\w-]+))?")
+    found = [
+        (str(source.relative_to(ROOT)), ROOT / "docs" / page, anchor)
+        for source in filter(Path.is_file, sources)
+        for page, anchor in named.findall(source.read_text(encoding="utf-8", errors="replace"))
+    ]
     assert found
-    assert not [(page, source) for page, source in found if not list(ROOT.glob(f"{page}*"))]
+    assert not [(source, page) for source, page, _ in found if not page.is_file()]
+    assert not [(source, anchor) for source, page, anchor in found if anchor and anchor not in anchors(page)]
 
 
 # Folders of the mount, of git and of a state directory, and names that other projects define.

@@ -1,4 +1,4 @@
-"""The Python client for keys, watches, leases, locks and topics (docs/python.md). Start with `Client`.
+"""The client for keys, watches, leases, locks and topics (docs/reference/python.md). Start with `Client`.
 
 The names in `__all__` are public and stay compatible. The modules are internal: the `aspen` command shares
 them with `Client`. None imports click or trio. Each name is imported at its first use, because every start of

@@ -1,4 +1,4 @@
-"""`Client` and `Topic`, which programs use (docs/python.md).
+"""`Client` and `Topic`, which programs use (docs/reference/python.md).
 
 Belongs here: the choice of a connection, and the public types of arguments and results. The protocols are in
 the other modules, which the commands use too.

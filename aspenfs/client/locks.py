@@ -1,7 +1,7 @@
 """The queue for a lock or an election. Each *claim* is a key with a lease, and the oldest claim holds the
 lock.
 
-This module creates the keys (docs/events/locks.md), watches them, and renews the lease. `Lock` waits for a
+This module creates the keys (docs/reference/kv.md), watches them, and renews the lease. `Lock` waits for a
 claim in a program, and `aspen lock` has a runner that handles signals too.
 """
 

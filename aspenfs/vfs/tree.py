@@ -145,7 +145,7 @@ def is_write_back(flags: int, offset: int, length: int, size: int) -> bool:
 def must_append_whole(flags: int, alone: bool) -> bool:
     """Whether a file must be opened with direct I/O. Otherwise the kernel cuts each append at the end of a
     page, and an append by another node could come between the parts. A file that may be mapped cannot be
-    opened so; see `features/files/core/write_buffer.py` and docs/posix.md."""
+    opened so; see `features/files/core/write_buffer.py` and docs/reference/posix.md."""
     return not alone and bool(flags & os.O_APPEND) and flags & os.O_ACCMODE == os.O_WRONLY
 
 

@@ -296,7 +296,7 @@ def minority(box: Container) -> None:
 
 
 def disasters(box: Container) -> None:
-    """the procedures of docs/operations.md for a host, a majority, everything and the shares lost"""
+    """the procedures of docs/troubleshooting.md for a host, a majority, everything and the shares lost"""
     host = with_unit(box)
 
     def join(name: str, port: int) -> None:

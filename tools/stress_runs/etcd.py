@@ -1,6 +1,6 @@
 """The same random requests and the same stock clients against a real etcd and against `-o etcd=`.
 
-Answers must be equal, apart from the numbers of revisions and the differences that docs/etcd.md lists. It
+Answers must be equal, apart from revision numbers and the differences that docs/reference/etcd.md lists. It
 needs FUSE, and `etcd` and `etcdctl` on the PATH; the parts `node` and `patroni` need npm and PostgreSQL,
 and `hosts` needs network namespaces.
 """

@@ -1,6 +1,6 @@
 """Runs everyday commands of the newest git in forge/ and on a disk, and compares exit codes, output and refs.
 
-Prints each difference that docs/forge/by-path.md does not list, and exits with 1 if there is one.
+Prints each difference that docs/reference/git.md does not list, and exits with 1 if there is one.
 """
 
 import argparse

@@ -3,7 +3,7 @@
 The load: creating, writing, overwriting, appending, truncating, renaming over, exchanging, linking, unlinking
 (also while open), directories, attributes, fsync in files/; writes, renames, transactions and `aspen kv put`
 in kv/. Each round ends with kill -9 at a random point, some with the next daemon killed while it recovers.
-Stops at the first thing that is not as promised, and exits 1. What is promised: docs/reliability.md.
+Stops at the first thing that is not as promised, and exits 1. What is promised: docs/concepts.md.
 """
 
 import argparse

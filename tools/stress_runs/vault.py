@@ -2,7 +2,7 @@
 
 It compares the status and shape of several hundred answers, and our declared fields with Vault's OpenAPI
 document. Then it runs the `vault` command and Vault Agent against both. Any difference that the table in
-docs/secrets/http.md does not list is a finding. It needs FUSE, and `vault` or `micromamba` on the PATH.
+docs/reference/vault.md does not list is a finding. It needs FUSE, and `vault` or `micromamba` on the PATH.
 """
 
 import argparse

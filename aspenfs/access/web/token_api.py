@@ -1,7 +1,7 @@
 """The frame of the routes below /api/v1/, which other features serve to the holders of tokens.
 
 It reads a request, checks and audits the token, and turns errors into statuses. A request that lasts is
-ended when its client leaves or loses its permission. The routes are in docs/events/http.md.
+ended when its client leaves or loses its permission. The routes are in docs/reference/routes.md.
 """
 
 import json

@@ -1,5 +1,5 @@
 """Turns the numbers in a node's status into Prometheus metrics, with names, types and help
-(docs/monitoring.md).
+(docs/reference/metrics.md).
 
 A metric's name is `aspen_` plus the number's key, which may end in labels: `failed_total{hook="site"}`. A
 name that ends in `_total` is a counter. The numbers are collected in `document.py`, and

@@ -1,7 +1,7 @@
 """Serves /api/v1/events: the stream of events as server-sent events (HTML Living Standard §9.2).
 
 A token gets an event if its policies allow `read` on events/SUBJECT for each subject that the event has. A
-client is only a position in the journal, so a slow one holds one page. The route is in docs/events/http.md.
+client is only a position in the journal, so a slow one holds one page. See docs/reference/events.md.
 
 Policies name `events/SUBJECT` and not the subject itself, because `kv/` and `secrets/` are common paths of
 engines.

@@ -1,1 +1,1 @@
-"""Snapshots: files, keys and repositories as they were at one revision (docs/snapshots.md)."""
+"""Snapshots: files, keys and repositories as they were at one revision (docs/backups.md)."""

@@ -19,7 +19,7 @@ class OnOverlays(Differential):
 
     def __init__(self, right: Path, tried: Path, seed: int) -> None:
         super().__init__(right, tried, seed)
-        # docs/posix.md: overlayfs looks up a removed name of a file that has others, and gives ESTALE.
+        # docs/reference/posix.md: overlayfs looks up a removed name of a hard link, and gives ESTALE.
         self.actions = [action for action in self.actions if action[1] != self.link]
 
     def _compare_order(self, right: dict[bytes, Node], tried: dict[bytes, Node]) -> None:

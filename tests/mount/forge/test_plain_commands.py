@@ -1,4 +1,4 @@
-"""git, mkdir and mv manage repositories in forge/ as on a disk (docs/forge/by-path.md)."""
+"""git, mkdir and mv manage repositories in forge/ as on a disk (docs/reference/git.md)."""
 
 import base64
 import json

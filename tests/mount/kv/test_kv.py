@@ -270,7 +270,7 @@ def test_a_removed_key_reads_on_where_it_is_open(kv: Path) -> None:
 
 
 def test_the_root_holds_the_trees_and_nothing_else(mount: Mount) -> None:
-    """docs/posix.md."""
+    """docs/reference/posix.md."""
     root = mount.mountpoint
     assert sorted(os.listdir(root)) == ["cluster", "files", "forge", "kv", "secrets", "topics"]
     assert error(os.mkdir, root / "new") == "EROFS"

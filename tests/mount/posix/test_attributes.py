@@ -176,7 +176,7 @@ def test_root_writes_and_the_set_id_bits_stay(here: Path) -> None:
 
 
 def test_a_mount_is_nosuid_unless_asked(place: Place) -> None:
-    """docs/posix.md."""
+    """docs/reference/posix.md."""
     program = place.path / "id"
     program.write_bytes(Path("/usr/bin/id").read_bytes())
     os.chmod(program, 0o4755)
@@ -325,7 +325,7 @@ def test_atime_moves_as_relatime_says(here: Path) -> None:
 
     def read() -> None:
         descriptor = os.open(path, os.O_RDONLY)
-        # Past the page cache: files/ moves it for reads that reach the daemon (docs/posix.md).
+        # Past the page cache: files/ moves it for reads that reach the daemon (docs/reference/posix.md).
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
         os.read(descriptor, 10)
         os.close(descriptor)

@@ -250,7 +250,7 @@ def test_errors_of_truncate(here: Path) -> None:
 
 
 def test_efbig_beyond_the_largest_file(place: Place) -> None:
-    """64 TiB in files/ (docs/posix.md); 16 TiB less one block on ext4 with blocks of 4 KiB."""
+    """64 TiB in files/ (docs/reference/posix.md); 16 TiB less one block on ext4 with blocks of 4 KiB."""
     largest = 1 << 46 if place.is_aspen else (1 << 44) - 4096
     path = place.path / "file"
     descriptor = os.open(path, RW_NEW, 0o644)
@@ -280,7 +280,7 @@ def test_efbig_beyond_the_limit_of_the_process(here: Path) -> None:
 
 
 def test_posix_fallocate_extends_and_keeps_the_data(place: Place) -> None:
-    """docs/posix.md: files/ has the size then, but reserves no space."""
+    """docs/reference/posix.md: files/ has the size then, but reserves no space."""
     touch(place.path / "file", b"data")
     descriptor = os.open(place.path / "file", os.O_RDWR)
     os.posix_fallocate(descriptor, 0, 100_000)

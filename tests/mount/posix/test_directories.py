@@ -283,7 +283,7 @@ def test_what_stays_in_a_large_directory_is_listed_exactly_once(place: Place) ->
 
 
 def test_size_of_a_directory_is_its_number_of_entries(place: Place) -> None:
-    """docs/posix.md; ext4 tells the bytes of its blocks."""
+    """docs/reference/posix.md; ext4 tells the bytes of its blocks."""
     for number in range(3):
         touch(place.path / f"{number}")
     (place.path / "directory").mkdir()

@@ -265,7 +265,7 @@ def test_only_root_makes_devices(here: Path) -> None:
 
 
 def test_a_mount_is_nodev_unless_asked(place: Place) -> None:
-    """docs/posix.md: a device can be kept, but not used."""
+    """docs/reference/posix.md: a device can be kept, but not used."""
     os.mknod(place.path / "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
     result = error(lambda: os.close(os.open(place.path / "null", os.O_RDONLY)))
     assert result == ("EACCES" if place.is_aspen else "")

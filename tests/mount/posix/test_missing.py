@@ -1,4 +1,4 @@
-"""What docs/posix.md calls missing, and what a program meets instead."""
+"""What docs/reference/posix.md calls missing, and what a program meets instead."""
 
 import array
 import fcntl

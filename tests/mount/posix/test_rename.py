@@ -248,7 +248,7 @@ def test_the_sticky_bit_guards_both_ends(here: Path) -> None:
 
 
 def test_rename_is_atomic_for_a_reader(here: Path) -> None:
-    """While names change in circles, a reader of `current` always finds a whole file (docs/posix.md)."""
+    """While names rotate, a reader of `current` always finds a whole file (docs/reference/posix.md)."""
     touch(here / "current", b"0" * 1000)
     pid = os.fork()
     if pid == 0:

@@ -160,7 +160,7 @@ def test_they_follow_the_inode(here: Path) -> None:
 
 
 def test_posix_acls_are_not_carried(place: Place) -> None:
-    """docs/posix.md."""
+    """docs/reference/posix.md."""
     touch(place.path / "file")
     acl = bytes.fromhex("0200000001000600ffffffff04000400ffffffff20000400ffffffff")
     result = error(os.setxattr, place.path / "file", "system.posix_acl_access", acl)

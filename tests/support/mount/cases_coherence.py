@@ -182,7 +182,7 @@ def test_a_truncation_is_seen_against_cached_pages(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("access", ["O_WRONLY", "O_RDWR"])
 def test_appends_at_every_mount_overwrite_nothing(cluster: Cluster, access: str) -> None:
-    """Whole lines, by who only writes. By who may map the file, some are cut in two (docs/posix.md)."""
+    """Lines stay whole, unless their writer may also map the file (docs/reference/posix.md)."""
     name = f"appended-{access}"
     script = """
 name, flags = sys.argv[2], getattr(os, sys.argv[3]) | os.O_APPEND

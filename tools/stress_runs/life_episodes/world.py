@@ -35,7 +35,9 @@ from tests.support.mount.networks import IrohNetwork, usable_network
 from tests.support.mount.releases import Release
 from tests.support.waiting import wait_for
 
-DISK_BYTES: Final = 1 << 30  # the smallest disk on which docs/reliability.md promises that deleting frees
+DISK_BYTES: Final = (
+    1 << 30
+)  # the smallest disk on which docs/reference/operations.md promises that deleting frees
 PATIENCE_S: Final = 300.0  # for anything that the cluster does by itself; only a failing run waits so long
 EPISODE_S: Final = 1200.0  # then the watchdogs end the daemons, which frees the calls that wait for them
 WORKERS: Final = 3

@@ -1,6 +1,6 @@
 """The changes that people make to their own entity: SSH keys, and the name and address for commits.
 
-The caller checks who may make them (docs/forge/accounts.md).
+The caller checks who may make them (docs/reference/access.md).
 """
 
 import re

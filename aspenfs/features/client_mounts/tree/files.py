@@ -2,7 +2,7 @@
 
 A write to files/ returns when it is on its way, and its error is reported by a later write, fsync(2) or
 close(2). Its bytes are kept until their commit, for `recovery.py`. What that cannot restore counts as lost
-(the table in docs/clients.md).
+(the table in docs/reference/clients.md).
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""Which capabilities of a policy each request needs (docs/etcd.md).
+"""Which capabilities of a policy each request needs (docs/reference/etcd.md).
 
 A key is the path `keys/KEY`, as for the secrets engine of that name. A range counts as the longest prefix
 that all its possible keys have, so the answer does not depend on which keys exist.

@@ -1,4 +1,4 @@
-"""Renders and parses a repository's policy as TOML (docs/forge/policy.md). Comments are not preserved."""
+"""Renders and parses a repository's policy as TOML (docs/reference/forge.md). Comments are not preserved."""
 
 import json
 import tomllib

@@ -1,6 +1,6 @@
 """The methods with which people manage their account: name and address, SSH keys, tokens and password.
 
-An account is an entity of secrets/. The manual is docs/forge/accounts.md.
+An account is an entity of secrets/. The manual is docs/reference/access.md.
 """
 
 from dataclasses import asdict, replace

@@ -1,4 +1,4 @@
-"""Decides which entity an SSH certificate stands for (docs/forge/ssh.md).
+"""Decides which entity an SSH certificate stands for (docs/reference/forge.md).
 
 Its principal must be the entity's id. A name would not do: roles give names such as `deploy` to many people,
 for logins to hosts.

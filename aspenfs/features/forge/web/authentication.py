@@ -1,4 +1,4 @@
-"""Authenticates the forge's HTTP clients, and decides which repositories they may use (docs/forge/http.md).
+"""Authenticates HTTP clients, and decides which repositories they may use (docs/reference/forge.md).
 
 A request needs two permissions. The token's policies must allow `read` or `update` on `forge/<repo>`, and the
 repository's readers, writers and rules must allow the token's holder. So a token policy can only narrow

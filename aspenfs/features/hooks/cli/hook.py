@@ -1,4 +1,4 @@
-"""`aspen hook`: declares hooks, shows their state, and redelivers failed events (docs/events/hooks.md)."""
+"""`aspen hook`: declares hooks, shows their state, and redelivers failed events (docs/watches.md)."""
 
 import json
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Parses the TOML file that declares a hook: its events, handler and retry policy (docs/events/hooks.md).
+"""Parses the TOML file that declares a hook: its events, handler and retry policy (docs/reference/events.md).
 
 A declaration is replicated in clear, so it names keys, tokens and tickets by the path of a secret.
 """

@@ -1,1 +1,1 @@
-"""Topics over HTTP: the web pages (docs/events/topics.md), and the API (docs/events/http.md)."""
+"""Topics over HTTP: the web pages (docs/topics.md), and the API (docs/reference/topics.md)."""

@@ -1,7 +1,7 @@
 """Serves /api/v1/topics/: publish, receive, ack, nack and extend for the holders of tokens.
 
 A request needs `update` on its own path. `read` on topics/* shows only the web pages, which have no payloads.
-`Topics` checks the values of the fields. The routes are in docs/events/http.md.
+`Topics` checks the values of the fields. The routes are in docs/reference/topics.md.
 """
 
 import base64

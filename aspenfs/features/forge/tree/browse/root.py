@@ -1,4 +1,4 @@
-"""The root of forge/demo/, which shows a repository for `ls`, `grep -r` and editors (docs/forge/files.md)."""
+"""The root of forge/demo/: a repository for `ls`, `grep -r` and editors (docs/reference/forge.md)."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final

@@ -1,4 +1,4 @@
-"""The forge's web pages (docs/forge/pages.md), built on `features/site/`.
+"""The forge's web pages (docs/reference/forge.md), built on `features/site/`.
 
 Start with `section.py`, which maps addresses to pages.
 """
