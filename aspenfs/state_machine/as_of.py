@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, cast
 
 from aspenfs import errors
 from aspenfs.lru import Lru
+from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.snapshots import NAMED, kept_bound, kept_key, split_kept_key
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record
@@ -86,8 +87,13 @@ class AsOf:
             if key not in rows and (other := self._kept(key)) is not None:
                 rows[key] = other
             start, end = (key, end) if reverse else (start, key + b"\0")
-        live = self.live.range(start, end, limit=limit, revision=now, reverse=reverse)
-        if len(live) == limit:
+        if reverse or not start.startswith(KEYS):
+            live = self.live.range(start, end, limit=limit, revision=now, reverse=reverse)
+            is_full = len(live) == limit
+        else:  # users' keys may be large, so their pages are bounded by bytes too
+            page = self.live.page(start, end, limit, revision=now)
+            live, is_full = [row[:2] for row in page.rows], page.rest is not None
+        if is_full:
             start, end = (live[-1][0], end) if reverse else (start, live[-1][0] + b"\0")
         found = [item for item in live if item[1][2] <= revision]
         if rows:
@@ -114,6 +120,8 @@ class AsOf:
             if rows:  # so that a repeated scan meets the same gap, wherever its pages end
                 span = span and ((start, rows[-1][0]) if reverse else (rows[-1][0] + b"\0", end))
             yield from rows
+
+    heads = scan
 
     def range(
         self, start: bytes, end: bytes, *, limit: int = 0, keys_only: bool = False, reverse: bool = False

@@ -420,6 +420,9 @@ class Engine:
         state = self.visible if revision is None else self.overlay
         return (state.heads if keys_only else state.items)(start, end, reverse=reverse)
 
+    def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        return self._items(start, end, None, True, False)
+
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         start = max(start, keys.USER_START)
         return iter(()) if end and start >= end else self.visible.items(start, end)

@@ -83,6 +83,9 @@ class MemoryStore:
         if level > self.level:
             self._run_command(self.engine.level_command(level))
 
+    def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        return self.engine.heads(start, end)
+
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         return self.engine.scan(start, end)
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from aspenfs.limits import CONTROL_PAGE_BYTES, MIB
 from aspenfs.state_machine import history, keys
-from aspenfs.state_machine.state import Listable, Unloaded
+from aspenfs.state_machine.state import Listable, Unloaded, size_of
 from aspenfs.state_machine.types import Record
 
 _PASSED_BYTES_MAX: Final = 16 * MIB  # of the values that a page leaves out: py-lmdb touches their pages
@@ -50,8 +50,7 @@ def page(items: Iterable[tuple[bytes, Record]], limit: int, *, keys_only: bool) 
     """Takes one page from `items`. See `Store.page`."""
     rows, kept, passed = [], 0, 0
     for key, record in items:
-        value = record.value
-        size = value.size if type(value) is Unloaded else len(value)
+        size = size_of(record.value)
         rows.append((key, Record(b"", *record[1:]) if keys_only else record, size))
         kept += len(key) if keys_only else len(key) + size
         passed += size

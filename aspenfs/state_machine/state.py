@@ -28,6 +28,11 @@ class Unloaded(bytes):
         return new
 
 
+def size_of(value: bytes) -> int:
+    """Returns the size of a value that may be `Unloaded`."""
+    return value.size if type(value) is Unloaded else len(value)
+
+
 class State(Protocol):
     """An ordered map of keys to records, user keys and internal ones alike."""
 

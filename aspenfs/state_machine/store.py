@@ -111,6 +111,9 @@ class Store(Protocol):
         if their values are large. They fit a frame of the control socket.
         """
 
+    def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        """Iterates like `scan`, but large values may be `Unloaded`. Do not await during the iteration."""
+
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         """Iterates lazily over [start, end), for long ranges. Concurrent changes may or may not be seen."""
 

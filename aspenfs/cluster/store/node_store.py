@@ -333,6 +333,10 @@ class NodeStore:
         self.health.check_sound(start)
         return self.engine.page(start, end, limit, revision=revision, keys_only=keys_only)
 
+    def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        self.health.check_sound(start)
+        return self.engine.heads(start, end)
+
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         self.health.check_sound(start)
         return self.engine.scan(start, end)

@@ -48,6 +48,7 @@ class ProcessTasks:
     def __init__(self, process: SimProcess) -> None:
         self.process, self.node_id, engine = process, process.node, process.engine
         self.get, self.range, self.scan = engine.get, engine.range, engine.scan
+        self.heads, self.page = engine.heads, engine.page
         self.page = engine.page
         self.observe, self.watch = engine.observe, engine.watch
 

@@ -19,6 +19,7 @@ from aspenfs.vfs.tree import Caller, OpenFile
 from aspenfs.vfs.values.paths import name_bytes_min
 
 KIND: Final = b"kv"
+_LARGE_BYTES: Final = 32 * 1024  # other tasks run after such a value: a listing looks up hundreds
 
 
 class KeysReader:
@@ -29,9 +30,13 @@ class KeysReader:
         """Repeats a read of a snapshot's rows until it finishes."""
         while True:
             try:
-                return read()
+                node = read()
             except Unfinished:
                 await self._pause()
+            else:
+                if node.attr.size > _LARGE_BYTES:
+                    await self._pause()
+                return node
 
 
 class OldKeys(KeysReader):

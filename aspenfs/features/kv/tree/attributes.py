@@ -23,6 +23,7 @@ from aspenfs import errors
 from aspenfs.host.local_user import Ownership
 from aspenfs.limits import ATTRIBUTE_BYTES_MAX
 from aspenfs.state_machine import symlinks
+from aspenfs.state_machine.state import size_of
 from aspenfs.state_machine.types import Attributes, Operation, Record, append, cut, merge, set_attributes
 from aspenfs.vfs.tree import Attr, SetAttr
 
@@ -118,7 +119,7 @@ def directory_ownership(attributes: Attributes, uid: int, gid: int) -> Ownership
 
 def file_attr(ino: int, record: Record, uid: int, gid: int, nlink: int = 1) -> Attr:
     """Returns the stat(2) attributes of a key. `uid` and `gid` apply if the key has no owner."""
-    size = len(record.value)
+    size = size_of(record.value)
     mode, uid, gid = file_ownership(record.attributes, uid, gid)
     atime, mtime, ctime = times(record)
     return Attr(

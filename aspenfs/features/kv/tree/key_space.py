@@ -24,6 +24,7 @@ from aspenfs.features.kv.tree.attributes import (
     directory_ownership,
     file_attr,
     int_attribute,
+    is_symlink,
     stamp,
     times,
 )
@@ -33,6 +34,7 @@ from aspenfs.features.kv.tree.recent_edits import RecentEdits
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.seams import Clock
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.state import size_of
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     NO_ATTRIBUTES,
@@ -55,6 +57,7 @@ from aspenfs.vfs.tree import Attr, Caller
 from aspenfs.vfs.values.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
 
 _NEW_ROWS_MAX: Final = 32  # that are read to decide whether a directory is new
+_ROW_BYTES: Final = 4096  # of a value, which take as long to pass as one row
 MARKERS: Final = b"d/"
 SKIP_STEPS: Final = 8  # items read past before a seek: cheaper for a directory of few keys
 _BELOW_SLASH = re.compile(rb"[\x00-\x2e]")
@@ -260,6 +263,11 @@ class KeySpace:
         if found is None:
             raise errors.InvalidArgument(f"{name!r} is not the name of a key (docs/reference/kv.md)")
         return found
+
+    def head(self, key: bytes) -> Record | None:
+        """Returns a key's record for its attributes: a large value may be `Unloaded`, except for a link."""
+        record = next(self.store.heads(key, key + b"\0"), (key, None))[1]
+        return self.store.get(key) if record is not None and is_symlink(record) else record
 
     def marker(self, prefix: bytes) -> Record | None:
         return self.store.get(MARKERS + prefix)
@@ -503,9 +511,24 @@ def together(*changes: TxnPart | Sequence[TxnPart]) -> TxnPart:
     return joined
 
 
-def components(store: Store, base: bytes, after: bytes | None) -> Iterator[Component]:
+class MeteredRows:
+    """Reads rows for one step of a listing, and adds up their sizes.
+
+    A value costs time even if it is not loaded, because py-lmdb touches its pages.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store, self.range, self.passed_bytes = store, store.range, 0
+
+    def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        for item in self._store.heads(start, end):
+            self.passed_bytes += _ROW_BYTES + size_of(item[1].value)
+            yield item
+
+
+def components(store: Store | MeteredRows, base: bytes, after: bytes | None) -> Iterator[Component]:
     """Yields each component below the store's prefix `base` once, in byte order, beginning after `after`
-    (None: all).
+    (None: all). Large values may be `Unloaded`.
 
     An item is (component, the record of the key that ends with it or None, whether any key is below it). A
     key equal to `base` is an empty component with a record: among markers, that is the directory's own.
@@ -517,7 +540,7 @@ def components(store: Store, base: bytes, after: bytes | None) -> Iterator[Compo
     end = prefix_end(base)
     size = len(base)
     # Before this position there is only `after` itself and components before it.
-    scan = store.scan(base if after is None else base + after + b"\0", end)
+    scan = store.heads(base if after is None else base + after + b"\0", end)
     item = next(scan, None)
     while item is not None:
         key, record = item
@@ -541,7 +564,7 @@ def components(store: Store, base: bytes, after: bytes | None) -> Iterator[Compo
         item = following
 
 
-def _is_below(store: Store, key: bytes, following: tuple[bytes, Record] | None) -> bool:
+def _is_below(store: Store | MeteredRows, key: bytes, following: tuple[bytes, Record] | None) -> bool:
     """Returns whether any key begins with `key` + b"/". `following` is the scan's next item; no such key
     precedes it.
     """
@@ -554,7 +577,7 @@ def _is_below(store: Store, key: bytes, following: tuple[bytes, Record] | None) 
 
 
 def _skip(
-    store: Store, scan: Iterator[tuple[bytes, Record]], target: bytes, end: bytes
+    store: Store | MeteredRows, scan: Iterator[tuple[bytes, Record]], target: bytes, end: bytes
 ) -> tuple[Iterator[tuple[bytes, Record]], tuple[bytes, Record] | None]:
     """Advances a scan to `target`, by a few steps or by a new seek. Returns the scan and its first item at or
     after `target`.
@@ -563,5 +586,5 @@ def _skip(
         item = next(scan, None)
         if item is None or item[0] >= target:
             return scan, item
-    scan = store.scan(target, end)
+    scan = store.heads(target, end)
     return scan, next(scan, None)

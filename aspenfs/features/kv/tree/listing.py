@@ -9,8 +9,8 @@ listed exactly once, whatever happens to it or its neighbours.
 from collections.abc import Iterator
 
 from aspenfs.features.kv.tree.inodes import DirectoryInode
-from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, components
-from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, MeteredRows, components
+from aspenfs.limits import MIB, NAME_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Record
 from aspenfs.vfs.values.paths import (
@@ -24,20 +24,21 @@ from aspenfs.vfs.values.paths import (
     is_continuation,
 )
 
+STEP_BYTES = 8 * MIB  # of the rows that one call of `list_names` passes
 Position = tuple[bytes, int]  # component and one of:
 _VALUE, _WHOLE, _CONTINUED = -1, 0, 1
 
 
 def entries(
-    space: KeySpace, directory: DirectoryInode, position: Position | None
+    space: KeySpace, directory: DirectoryInode, position: Position | None, rows: MeteredRows | None = None
 ) -> Iterator[tuple[Position, Record | None]]:
     """Yields a directory's entries after `position`, each as its position and its record, which is None for a
     directory.
     """
     prefix, least = directory.prefix, directory.name_bytes_min
     after = None if position is None or position[1] == _VALUE else position[0]
-    keys = components(space.store, KEYS + prefix, after)
-    markers = components(space.store, MARKERS + prefix, after)
+    keys = components(rows or space.store, KEYS + prefix, after)
+    markers = components(rows or space.store, MARKERS + prefix, after)
     key, marker = next(keys, None), next(markers, None)
     while key is not None or marker is not None:
         record: Record | None = None
@@ -73,7 +74,7 @@ def list_names(
     space: KeySpace, directory: DirectoryInode, behind: Position | None, limit: int
 ) -> tuple[list[bytes], Position | None]:
     """Returns up to `limit` names after the position `behind`, and the position to continue from, or None at
-    the end.
+    the end. It returns fewer names if their values are large.
     """
     names: list[bytes] = []
     if directory.removed:
@@ -82,11 +83,12 @@ def list_names(
         names.append(VALUE_NAME)
         behind = (b"", _VALUE)
     if len(names) < limit:
-        for position, _ in entries(space, directory, behind):
+        rows = MeteredRows(space.store)
+        for position, _ in entries(space, directory, behind, rows):
             raw, stage = behind = position
             names.append(escape(raw) + CONTINUED if stage == _CONTINUED else escape(raw))
-            if len(names) == limit:
-                break
+            if len(names) == limit or rows.passed_bytes > STEP_BYTES:
+                return names, behind
     return names, behind if len(names) == limit else None
 
 

@@ -37,10 +37,10 @@ from aspenfs.vfs.values.paths import VALUE_NAME, is_continuation
 Resolved = tuple[FileInode, Record] | DirectoryInode
 
 
-def resolve(space: KeySpace, parent: DirectoryInode, name: bytes) -> Resolved | None:
+def resolve(space: KeySpace, parent: DirectoryInode, name: bytes, *, loads: bool = True) -> Resolved | None:
     """Looks up a name in a directory. Returns a directory's inode, a file's inode and record, or None.
 
-    A directory hides the key of the same name.
+    A directory hides the key of the same name. Unless it `loads`, the record is that of `KeySpace.head`.
     """
     if parent.removed:
         return None
@@ -48,7 +48,7 @@ def resolve(space: KeySpace, parent: DirectoryInode, name: bytes) -> Resolved | 
     if child is None:
         return None
     key, prefix = child
-    record = space.store.get(KEYS + key) if key is not None else None
+    record = (space.store.get if loads else space.head)(KEYS + key) if key is not None else None
     if prefix is not None and space.is_directory(prefix, likely=record is None):
         return space.directory_inode(prefix)
     if key is None or (name == VALUE_NAME and not space.is_directory(parent.prefix)):

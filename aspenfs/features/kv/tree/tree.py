@@ -88,9 +88,9 @@ class KVTree(Tree):
 
     # --- reading ---
 
-    async def lookup(self, parent: int, name: bytes) -> Attr:
+    async def lookup(self, parent: int, name: bytes, *, loads: bool = True) -> Attr:
         space = self.space
-        found = namespace.resolve(space, space.directory(parent), name)
+        found = namespace.resolve(space, space.directory(parent), name, loads=loads)
         if found is None:
             if (new := provisional.find(space, space.directory(parent), name)) is None:
                 raise errors.NotFound(name)
@@ -98,6 +98,17 @@ class KVTree(Tree):
         if isinstance(found, DirectoryInode):
             return space.directory_attr(found)
         return space.file_attr(*found)
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        """Reads whole rows, which is faster for small values, until their sizes add up to a large one."""
+        found, size = list[Attr | None](), 0
+        for name in names:
+            try:
+                found.append(attr := await self.lookup(ino, name, loads=size < VALUE_BYTES_MAX))
+                size += attr.size
+            except errors.NotFound:
+                found.append(None)
+        return found
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
         found = namespace.resolve(self.space, self.space.directory(parent), name)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import trio
 
 from aspenfs.features.kv.tree.key_space import SKIP_STEPS, components
+from aspenfs.features.kv.tree.listing import STEP_BYTES
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Record, put
@@ -18,8 +19,8 @@ class Counting(MemoryStore):
         super().__init__(StepClock(), CountingEntropy(), trio.Event)
         self.read = 0
 
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
-        for item in super().scan(start, end):
+    def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        for item in super().heads(start, end):
             self.read += 1
             yield item
 
@@ -138,3 +139,16 @@ def test_the_version_of_listings_differs_after_each_change_of_names() -> None:
         await changed()
 
     run(test)
+
+
+def test_a_step_of_a_listing_is_bounded_by_the_sizes_of_the_values() -> None:
+    async def main() -> None:
+        store, value = Counting(), bytes(STEP_BYTES // 8)
+        keys = [b"%02d" % number for number in range(30)]
+        for key in keys:
+            await store.txn([], [put(b"k/" + key, value)])
+        at = Mounted(KVTree(store, StepClock()))
+        assert len(at.tree.list_names(at.tree.root, None, 1000)[0]) <= 8
+        assert sorted(name for name, _ in await at.after(at.tree.root, 0, 512)) == keys
+
+    trio.run(main)
