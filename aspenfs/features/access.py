@@ -75,6 +75,7 @@ def _make(resources: Resources) -> AccessCore:
         lambda: resources.node_names().values(),
         has_group,
         trio.sleep,
+        partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1)),
     )
     core = AccessCore(
         resources.store,

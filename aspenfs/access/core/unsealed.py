@@ -89,7 +89,7 @@ class UnsealedCore:
         self._store, self._seal, self._realm = store, seal, realm
         self._clock, self._entropy, self._work, self._fetch = clock, entropy, work, fetch
         system = self.storage_of(SYSTEM)
-        self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX)
+        self.policies = PolicyStore(system, lambda: store.alone or store.level >= POLICY_SYNTAX, node.in_turn)
         self.path_hashes = PathHashes(system, entropy)
         self.audit_devices = AuditDevices(system)
         self.users = UnixUsers(self.storage_of(USERS))

@@ -57,7 +57,7 @@ ROOT_POLICY: Final = AclPolicy("root", ())  # it may do everything
 
 
 class _TrieNode(NamedTuple):
-    """A node in the trie of wildcard rules, which has one level for each path segment."""
+    """A node in a trie of rules, which has one level for each path segment."""
 
     named: dict[str, "_TrieNode"]
     any: list["_TrieNode"]  # behind '+': none or one
@@ -85,7 +85,7 @@ class Acl:
         policies, known = tuple(policies), dict(values)
         self.is_root = any(policy.name == "root" for policy in policies)
         self.limit = None if self.is_root else limit
-        self._wild = _new_node()
+        self._wild, self._granting = _new_node(), _new_node()
         self._ranks: dict[str, int] = {}
         merged: dict[str, AclRule] = {}
         self._sources: dict[str, list[tuple[str, int]]] = {}  # by path: policies and their capabilities
@@ -99,7 +99,10 @@ class Acl:
         wild = [rule for rule in merged.values() if rule.path.endswith("*") or "+" in rule.path.split("/")]
         for rank, rule in enumerate(sorted(wild, key=_precedence)):
             self._ranks[rule.path] = rank
-            self._insert(rule)
+            self._insert(self._wild, rule)
+        for rule in merged.values():
+            if not rule.allows & DENY:
+                self._insert(self._granting, rule)
         self._rules = merged
         self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
         self._ways = [path.split("/") for path, rule in merged.items() if not rule.allows & DENY]
@@ -221,8 +224,15 @@ class Acl:
         """Whether any rule grants something at `path` or below it. The caller may then traverse that
         directory.
         """
-        segments = path.rstrip("/").split("/")
-        return self.is_root or any(_leads(way, segments) for way in self._ways)
+        places = [self._granting]
+        for segment in path.rstrip("/").split("/"):
+            onward = []
+            for named, any_, prefixes, lengths, _ in places:
+                if lengths and any(segment[:length] in prefixes for length in lengths):
+                    return True
+                onward += [named[segment], *any_] if segment in named else any_
+            places = onward
+        return self.is_root or bool(places)
 
     def creates_below(self, path: str) -> bool:
         """Whether the caller may create something below `path`, and so may make that directory.
@@ -257,9 +267,9 @@ class Acl:
         inner, outer = self._match(bare + "/"), self._match(bare)
         return inner if outer is None or (inner is not None and inner.allows & DENY) else outer
 
-    def _insert(self, rule: AclRule) -> None:
+    @staticmethod
+    def _insert(place: _TrieNode, rule: AclRule) -> None:
         *segments, last = rule.path.split("/")
-        place = self._wild
         for segment in segments:
             place = _next(place, segment)
         if last.endswith("*"):

@@ -2,9 +2,11 @@
 
 import re
 from collections.abc import Callable, Hashable, Sequence
-from typing import Final
+from functools import cache, partial
+from typing import Any, Final, TypeVar
 
 from aspenfs import errors
+from aspenfs.access.core.executor import Executor, run_inline
 from aspenfs.access.core.policies import rules
 from aspenfs.access.core.policies.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy, ScopedAcl
 from aspenfs.access.core.request import CallerIdentity
@@ -14,8 +16,11 @@ from aspenfs.lru import Lru
 ROWS: Final = "policy/"
 POLICY_BYTES_MAX: Final = 512 * 1024
 NAME_BYTES_MAX: Final = 128
-ACLS_KEPT: Final = 1_000
+ACLS_KEPT: Final = 2_000  # a caller takes up to two
 POLICIES_KEPT: Final = 10_000
+_INLINE_BYTES_MAX: Final = 8 * 1024  # of policies that are parsed on the event loop: some 5 ms
+_INLINE_RULES_MAX: Final = 300  # that are merged there, likewise
+T = TypeVar("T")
 _BUILT_IN: Final = ("root", "default")
 _FURTHER_GRANT: Final = re.compile(r"((?:user|group)-.+)\.grant-\d+")
 
@@ -32,9 +37,16 @@ class PolicyStore:
     """The stored policies. Each is a row with its text exactly as it was written.
 
     `takes_new_syntax` returns whether all members understand the syntax that `rules.is_new_syntax` detects.
+    `work` parses and merges large policies. It should run one function at a time.
     """
 
-    def __init__(self, storage: EngineStorage, takes_new_syntax: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        storage: EngineStorage,
+        takes_new_syntax: Callable[[], bool] = lambda: True,
+        work: Executor = run_inline,
+    ) -> None:
+        self._work, self._jobs = work, dict[Hashable, Callable[[], Any]]()
         self._storage, self._takes_new_syntax = storage, takes_new_syntax
         self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
         self._acls: Lru[Hashable, tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
@@ -43,8 +55,8 @@ class PolicyStore:
         return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
 
     async def rules_of(self, name: str) -> Sequence[rules.AclRule]:
-        policy = await self._policy(name)
-        return policy.rules if policy else ()
+        found, _ = await self._policies([name])
+        return found[0].rules if found else ()
 
     async def text(self, name: str) -> str | None:
         name = _normalized_name(name)
@@ -59,17 +71,22 @@ class PolicyStore:
         """Validates and stores a policy. Raises InvalidArgument with the line and the cause if it
         is invalid.
         """
-        await self._storage.commit(self.rows(name, text))
+        work = self._work if len(text) > _INLINE_BYTES_MAX else run_inline
+        await self._storage.commit(await work(partial(self._rows, name, text, self._takes_new_syntax())))
 
     def rows(self, name: str, text: str) -> dict[str, bytes | None]:
         """Returns the rows that `write` would store, and raises its errors."""
+        return self._rows(name, text, self._takes_new_syntax())
+
+    @staticmethod
+    def _rows(name: str, text: str, takes_new_syntax: bool) -> dict[str, bytes | None]:
         name = _normalized_name(name)
         if name == "root":
             raise errors.InvalidArgument("cannot update 'root' policy")
         if len(text.encode()) > POLICY_BYTES_MAX:
             raise errors.TooLarge(f"a policy has {POLICY_BYTES_MAX} bytes at most")
         AclPolicy.parse(name, text)
-        if not self._takes_new_syntax() and rules.is_new_syntax(text):
+        if not takes_new_syntax and rules.is_new_syntax(text):
             raise errors.InvalidArgument(
                 f"policy {name}: older members would misread its bare CR line ends, an object among the "
                 "values of a parameter, or a template of metadata, aliases or groups: upgrade all members "
@@ -104,9 +121,16 @@ class PolicyStore:
         known = self._acls.get(key)
         if known is not None and known[0] == revisions:
             return known[1]
-        acl = Acl(
-            [policy for name in held if (policy := await self._policy(name))], identity.entity, values, limit
-        )
+        found, revisions = await self._policies(held)
+        is_personal = any("{{" in rule.path for policy in found for rule in policy.rules)
+        shared = key if is_personal else (held, limit)  # without templates, all holders have the same rules
+        if (known := self._acls.get(shared)) is not None and known[0] == revisions:
+            acl = known[1]
+        else:
+            merge = partial(Acl, found, identity.entity, values, limit)
+            is_large = sum(len(policy.rules) for policy in found) > _INLINE_RULES_MAX
+            acl = await self._once((shared, *revisions), merge) if is_large else merge()
+            self._acls.keep(shared, (revisions, acl))
         self._acls.keep(key, (revisions, acl))
         return acl
 
@@ -114,19 +138,37 @@ class PolicyStore:
         stat = self._storage.stat(ROWS + name)
         return stat.revision if stat is not None else 0
 
-    async def _policy(self, name: str) -> AclPolicy | None:
-        revision, known = self._revision(name), self._parsed.get(name)
-        if known is not None and known[0] == revision:
-            return known[1]
-        text = await self.text(name)
-        if text is None:
-            return None
+    async def _policies(self, names: Sequence[str]) -> tuple[list[AclPolicy], list[int]]:
+        """Returns those of the named policies that exist, and the revision at which each name was read."""
+        found, revisions, parsed_bytes = [], [], 0
+        for name in names:
+            revision, known = self._revision(name), self._parsed.get(name)
+            revisions.append(revision)
+            if known is not None and known[0] == revision:
+                found.append(known[1])
+            elif (text := await self.text(name)) is not None:
+                parse, parsed_bytes = partial(_parse_stored, name, text), parsed_bytes + len(text)
+                policy = (
+                    await self._once((name, text), parse) if parsed_bytes > _INLINE_BYTES_MAX else parse()
+                )
+                self._parsed.keep(name, (revision, policy))
+                found.append(policy)
+        return found, revisions
+
+    async def _once(self, key: Hashable, job: Callable[[], T]) -> T:
+        """Runs a job off the event loop. Concurrent requests with the same key share its result."""
+        job = self._jobs.setdefault(key, cache(job))
         try:
-            policy = AclPolicy.parse(name, text)
-        except errors.InvalidArgument:  # release 0.2.0 took the text behind a bare CR for part of a comment
-            policy = AclPolicy.parse(name, rules.as_formerly_read(text))
-        self._parsed.keep(name, (revision, policy))
-        return policy
+            return await self._work(job)
+        finally:
+            self._jobs.pop(key, None)
+
+
+def _parse_stored(name: str, text: str) -> AclPolicy:
+    try:
+        return AclPolicy.parse(name, text)
+    except errors.InvalidArgument:  # release 0.2.0 took the text behind a bare CR for part of a comment
+        return AclPolicy.parse(name, rules.as_formerly_read(text))
 
 
 _ROOT: Final = Acl([ROOT_POLICY])

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.executor import no_sleep
+from aspenfs.access.core.executor import Executor, no_sleep, run_inline
 from aspenfs.access.core.request import JSON, SecretsResponse
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.seams import Clock
@@ -28,6 +28,7 @@ class NodeDescription(NamedTuple):
 
     `has_majority` returns, within a few seconds, whether a read would succeed now. `hosts` returns the
     members' names, and `has_group` whether this host has a group of a name. `sleep` waits for some seconds.
+    `in_turn` runs one function at a time off the event loop.
     """
 
     release: str = ""
@@ -37,6 +38,7 @@ class NodeDescription(NamedTuple):
     hosts: Callable[[], Iterable[str]] = tuple
     has_group: Callable[[str], bool] = lambda _: False
     sleep: Callable[[float], Awaitable[None]] = no_sleep
+    in_turn: Executor = run_inline
 
 
 ALONE: Final = NodeDescription()
