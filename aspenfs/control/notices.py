@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from aspenfs.control.outbox import ControlOutbox
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import CONTROL_LEADERLESS_SECONDS
 
 _LOOK_SECONDS: Final = 0.5
@@ -26,7 +27,7 @@ class LeaderNotices:
         """
         seen_at = trio.current_time()
         while True:
-            await trio.sleep(_LOOK_SECONDS)
+            await poll(_LOOK_SECONDS)
             if self._has_leader():
                 seen_at = trio.current_time()
             is_cut_off = trio.current_time() - seen_at >= CONTROL_LEADERLESS_SECONDS

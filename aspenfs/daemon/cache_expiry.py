@@ -31,16 +31,19 @@ class CacheExpiry:
     async def run(self) -> None:
         """Polls the membership and advances the cache timers, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(repeat, LOOK_S, self._expire)
+            nursery.start_soon(repeat, LOOK_S, self._expire, self._is_due)
             nursery.start_soon(repeat, TICK_S, self._tick)
 
     async def _tick(self) -> None:
         self.filesystem.coherence.tick()
         self.filesystem.paths.tick()
 
-    async def _expire(self) -> None:
+    def _is_due(self) -> bool:
         self._must_expire = self.filesystem.refresh_membership() or self._must_expire
-        if not self._must_expire:
+        return self._must_expire
+
+    async def _expire(self) -> None:
+        if not self._is_due():
             return
         log.info("other nodes have joined: the kernel keeps nothing for longer than a second from now on")
         names, expire = self.filesystem.directories.names_held(), self.notifier.expire_entry

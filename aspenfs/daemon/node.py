@@ -37,6 +37,7 @@ from aspenfs.daemon.check.object_stores import ObjectsCheck
 from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.cluster_parts import ClusterParts
 from aspenfs.daemon.inotify import Inotify
+from aspenfs.daemon.loop_steps import LoopSteps
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.open_writers import OpenWriters
 from aspenfs.daemon.outage_reads import OUTAGE_TABLE, OutageReads
@@ -73,6 +74,7 @@ from aspenfs.host.echo import obstacle as inotify_obstacle
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
+from aspenfs.host.shared_timer import SharedTimer
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import START_CHECK_S
 from aspenfs.vfs.coherence import Coherence
@@ -294,7 +296,8 @@ class Node:
         assert filesystem.values is not None
         self._value_failures = filesystem.values.failures
         status.warnings.append(self._value_failures.warnings)
-        status.series.append(trees.series)
+        self._steps = LoopSteps()
+        status.series.extend((trees.series, self._steps.figures))
         if outage is not None:
             status.figures.append(outage.figures)
             status.warnings.append(outage.warnings)
@@ -322,6 +325,7 @@ class Node:
     async def run(self, progress: MountCallbacks) -> None:
         """Serves until unmounted, stopped by a signal, asked to hand over, or the store fails."""
         options, takeover = self.options, self.takeover
+        SharedTimer().start()
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.store.run)
@@ -558,7 +562,7 @@ class Node:
     def _mounted(self, nursery: trio.Nursery, progress: MountCallbacks, echo: Echo) -> None:
         self._facts["options"] = self.options.words  # a full disk may keep them out of mount.json
         progress.mounted()
-        for part in (self._backups, self._next_start, self._certificates):
+        for part in (self._backups, self._next_start, self._certificates, self._steps):
             nursery.start_soon(part.run)
         nursery.start_soon(repeat, _REFILL_S, self._refill_start_reserve)
         self._is_kept = self.takeover is not None

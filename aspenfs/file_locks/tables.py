@@ -151,6 +151,12 @@ class LockTables:
         self.in_rows = set(stored)
         return in_rows
 
+    def must_move_to_rows(self) -> bool:
+        """Whether other nodes have joined, and `use_rows` has not succeeded since."""
+        return not self.store.alone and (
+            self.kept is not None or self.store.get(kept_locks_key(self.store.node_id)) is not None
+        )
+
     async def use_rows(self) -> None:
         if self.kept is not None:
             self.kept, self.facts["kept"] = None, False  # first: from now on no lock is kept in memory

@@ -48,7 +48,7 @@ class IdleWaiter:
     ) -> None:
         poller = polling.current_poller()
         assert poller is not None
-        self._runnable = runnable
+        self._runnable, self._poller = runnable, poller
         self._sleep_s, self._dispatch = poller.sleep_s, poller.dispatch
         self._spin_s = spin_us / 1e6 if (os.cpu_count() or 1) > 1 else 0.0
         self._no_spin = no_spin
@@ -89,6 +89,7 @@ class IdleWaiter:
                 woken_s = monotonic()
                 if woken_s - now_s > _SLICE_S:
                     self.visited_s = woken_s  # asleep, not serving: trio was owed nothing meanwhile
+                    self._poller.on_wait(now_s, woken_s)
             fuse_ready, trio_ready = False, not ready
             for fd, _ in ready:
                 if fd == self._fd:

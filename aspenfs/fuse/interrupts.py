@@ -23,6 +23,7 @@ from aspenfs.fuse import tap, waiting
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import Operations
 from aspenfs.fuse.waiting import FLUSH, LOOKUP, NAME_CHANGES, OPEN, OPENDIR, SETLKW, Request
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
 from aspenfs.vfs.values.writer import WriterHandle
 
@@ -53,6 +54,10 @@ def _must_end(request: Request) -> bool:
     return bool(pending & ~(caught | _NOT_FATAL) or (is_repeatable and pending >> signal.SIGINT - 1 & 1))
 
 
+def _may_have_signals() -> bool:
+    return bool(waiting.signalled) or len(waiting.suspended) >= REQUESTS_IN_FLIGHT_MAX
+
+
 def _is_news(record: logging.LogRecord) -> bool:
     """Filters out pyfuse3's complaint that the kernel has refused the reply to an abandoned request."""
     return "fuse_reply_" not in str(record.msg) or waiting.own_abandoned() is None
@@ -68,7 +73,10 @@ class Interrupts:
         hurries_until_s = 0.0
         async with trio.open_nursery() as nursery:
             while True:
-                await trio.sleep(_EXITING_S if trio.current_time() < hurries_until_s else _LOOK_S)
+                if trio.current_time() < hurries_until_s:
+                    await trio.sleep(_EXITING_S)
+                else:
+                    await poll(_LOOK_S, _may_have_signals)
                 for task, request in self._due():
                     self._abandon(task, request, nursery)
                     hurries_until_s = trio.current_time() + _LOOK_S

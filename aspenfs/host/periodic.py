@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.host.shared_timer import Check, poll
 
 log = logging.getLogger(__name__)
 
@@ -22,18 +23,23 @@ TRANSIENT_ERRORS: Final = (
 )
 
 
-async def repeat(period_s: float, work: Callable[[], Awaitable[float | None]]) -> None:
+async def repeat(
+    period_s: float, work: Callable[[], Awaitable[float | None]], when: Check | None = None
+) -> None:
     """Calls `work` every `period_s`, until cancelled. `work` may return the seconds until its next call
-    instead.
+    instead. Calls are skipped while `when` returns a false value. Short periods follow the shared timer.
 
     A transient error is logged once, however often it repeats. SyncFailed and Closed are raised, because the
     state can no longer be used.
     """
     pause_s, logged = period_s, ""
     while True:
-        await trio.sleep(pause_s)
-        pause_s = period_s
         try:
+            if pause_s == period_s:
+                await poll(period_s, when)
+            else:
+                await trio.sleep(pause_s)
+            pause_s = period_s
             pause_s = await work() or period_s
             logged = ""
         except TRANSIENT_ERRORS as error:

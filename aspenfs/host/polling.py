@@ -68,6 +68,7 @@ class Poller:
         self._epoll.register(self._inner_fd, select.EPOLLIN)
         self._readers: dict[int, _Reader] = {}
         self._runner = runner
+        self.on_wait: Callable[[float, float], None] = lambda from_s, until_s: None  # after each poll
         self.fileno = self._epoll.fileno
         self.register, self.modify = self._inner.register, self._inner.modify
         self.unregister = self._inner.unregister
@@ -100,7 +101,10 @@ class Poller:
         events.
         """
         has_events, readers = False, self._readers
-        for fd, _ in self._epoll.poll(timeout_s, _EVENTS_MAX):
+        from_s = monotonic()
+        ready = self._epoll.poll(timeout_s, _EVENTS_MAX)
+        self.on_wait(from_s, monotonic() if timeout_s else from_s)
+        for fd, _ in ready:
             reader = readers.get(fd)
             if reader is None:  # trio's epoll, or an earlier callback has cancelled this reader
                 has_events |= fd == self._inner_fd

@@ -29,6 +29,7 @@ from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.cluster.wal.syncer import Syncer
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
 from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command
@@ -184,7 +185,7 @@ class Consensus:
     async def _tick(self) -> None:
         while True:
             if self.replica.alone:
-                await trio.sleep(_IDLE_TICK_SECONDS)
+                await poll(_IDLE_TICK_SECONDS, lambda: not self.replica.alone)
             else:
                 due = trio.current_time() + TICK_MS / 1000
                 while self.replica.is_deferring and trio.current_time() + RAFT_DEFER_MS / 1000 < due:

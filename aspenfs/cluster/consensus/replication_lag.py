@@ -15,6 +15,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.raft.types import NodeId
+from aspenfs.host.shared_timer import poll
 from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
@@ -56,7 +57,7 @@ class ReplicationLag:
     async def run(self, requests: PeerRequests) -> None:
         """Polls the leader until cancelled."""
         while True:
-            await trio.sleep(_INTERVAL_S)
+            await poll(_INTERVAL_S, lambda: not self._consensus.leading)
             consensus = self._consensus
             if consensus.leading or not consensus.leader:
                 continue

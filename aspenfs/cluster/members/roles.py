@@ -13,14 +13,13 @@ import logging
 from functools import partial
 from typing import NamedTuple
 
-import trio
-
 from aspenfs import errors
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
 from aspenfs.cluster.members.reach import APART_S, describe_apart
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import TICK_MS
 
 logger = logging.getLogger(__name__)
@@ -53,11 +52,14 @@ class Roles:
         voters = self._members.configuration.voters
         return self._reports.reach(self._own).obstacle(node, voters, self._name, for_s)
 
+    def _leads_others(self) -> bool:
+        return self._members.leader == self._own and len(self._members.configuration.members) > 1
+
     async def run(self) -> None:
         """Changes roles while this node leads. Runs for ever."""
         members = self._members
         while True:
-            await trio.sleep(4 * TICK_MS / 1000)
+            await poll(4 * TICK_MS / 1000, self._leads_others)
             if members.leader != self._own:
                 continue
             for node in filter(members.has_caught_up, self._candidates()):

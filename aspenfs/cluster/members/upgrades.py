@@ -16,12 +16,11 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-import trio
-
 from aspenfs import errors
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
 from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.host.shared_timer import poll
 from aspenfs.state_machine import levels
 
 logger = logging.getLogger(__name__)
@@ -68,7 +67,7 @@ class LevelUpgrader:
     async def run(self) -> None:
         """Checks every second whether the level can be raised, until cancelled."""
         while True:
-            await trio.sleep(_LOOK_S)
+            await poll(_LOOK_S)
             if self._store.level < levels.KNOWN and not self._store.is_only_member:
                 try:
                     await self._update_levels()

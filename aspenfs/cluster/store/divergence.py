@@ -26,6 +26,7 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.checkpoints import UNREADABLE, CheckpointDigest, Checkpoints
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import AspenError, Corrupt
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import (
     DIGEST_AGAIN_S,
     DIGEST_AGE_MAX_S,
@@ -182,7 +183,7 @@ class DivergenceDetector:
             nursery.start_soon(self._stay_no_leader)
             nursery.start_soon(self._compare_when_damaged)
             while True:
-                await trio.sleep(min(_POLL_S, self._period_s))
+                await poll(min(_POLL_S, self._period_s), lambda: trio.current_time() >= self._next_at)
                 if self._leads and self._store.quarantine is None and trio.current_time() >= self._next_at:
                     try:
                         await (await self._begin(hurry=False)).over.wait()
@@ -244,7 +245,7 @@ class DivergenceDetector:
         followers.
         """
         while True:
-            await trio.sleep(_POLL_S)
+            await poll(_POLL_S, lambda: self._store.quarantine is not None)
             if self._store.quarantine is not None and self._leads:
                 await self._hand_over()
 

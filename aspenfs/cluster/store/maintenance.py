@@ -20,6 +20,7 @@ from aspenfs.cluster.store.history_compaction import HistoryCompaction
 from aspenfs.cluster.store.outage_detector import LeadershipSample, OutageDetector
 from aspenfs.cluster.store.pipeline import Pipeline
 from aspenfs.cluster.store.writer import CommandWriter
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import SYNC_INTERVAL_MS
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.engine import Engine
@@ -54,7 +55,7 @@ class StoreMaintenance:
         async with trio.open_nursery() as nursery:
             self._look_for_outage()
             while True:
-                await trio.sleep(SYNC_INTERVAL_MS / 1000)
+                await poll(SYNC_INTERVAL_MS / 1000)
                 self._look_for_outage()
                 self._pipeline.advance()
                 self._space.refill_reserve()

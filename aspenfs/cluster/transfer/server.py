@@ -28,6 +28,7 @@ from blake3 import blake3
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.transfer.blocks import RowBlock, StateDigest, digest_of, next_block
 from aspenfs.errors import AspenError, ProtocolError
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import (
     TRANSFER_AGE_MAX_S,
     TRANSFER_BLOCK_BYTES,
@@ -103,7 +104,7 @@ class StateTransferServer:
         """Calls `expire` periodically. When cancelled, it ends all transfers."""
         try:
             while True:
-                await trio.sleep(_LOOK_SECONDS)
+                await poll(_LOOK_SECONDS)
                 self.expire()
         finally:
             for number in list(self._pins):

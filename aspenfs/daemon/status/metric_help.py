@@ -16,6 +16,8 @@ HELP: Final = {
     "disk_bytes": "Size of the file system that holds the state directory.",
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
     "peak_memory_bytes": "Largest resident memory of the daemon since its start.",
+    "loop_longest_step_seconds": "Longest time since the start in which the event loop read no new request.",
+    "loop_long_steps_total": "Steps of the event loop that took more than 50 ms.",
     "crashes": "Takeovers of this mount that followed a crash or a kill of the daemon.",
     "outage_reads_active": "1 while the mount reads from this node's copy, because it has no majority.",
     "outage_reads_left_seconds": "How much longer the mount would serve reads without a majority.",

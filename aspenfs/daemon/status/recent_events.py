@@ -8,10 +8,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-import trio
-
 from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember, member_changes
 from aspenfs.host.display import utc
+from aspenfs.host.shared_timer import poll
 from aspenfs.limits import EVENTS_MAX
 
 _LOOK_S: Final = 0.5
@@ -57,9 +56,8 @@ class RecentEvents:
 
     async def run(self) -> None:
         """Polls the status and records its changes, until cancelled."""
-        while True:
-            self.note_changes()
-            await trio.sleep(_LOOK_S)
+        self.note_changes()
+        await poll(_LOOK_S, self.note_changes)
 
     def note_changes(self) -> None:
         """Records an event for each change in the status since the previous call."""

@@ -14,6 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
+from aspenfs.host.shared_timer import poll
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ async def seal_when_removed(core: AccessCore, is_removed: Callable[[], bool]) ->
         with suppress(errors.Corrupt, errors.Diverged):  # such a state serves no secret either
             if is_removed():
                 break
-        await trio.sleep(LOOK_S)
+        await poll(LOOK_S)
     core.seal.note_removal()
     if core.seal.is_open:
         log.info("the secrets are sealed, since this node was removed from the cluster")
@@ -39,7 +40,7 @@ async def follow_root_key(core: AccessCore, unseal_file: str | None) -> None:
         if unseal is not None:
             nursery.start_soon(_check_file, core, unseal)  # apart, since the file's disk may hang
         while True:
-            await trio.sleep(LOOK_S)
+            await poll(LOOK_S)
             with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):
                 await core.seal.follow_root()
             if core.seal.is_outdated and unseal is not None:
@@ -48,7 +49,7 @@ async def follow_root_key(core: AccessCore, unseal_file: str | None) -> None:
 
 async def _check_file(core: AccessCore, unseal: AutoUnseal) -> None:
     while True:
-        await trio.sleep(CHECK_FILE_S)
+        await poll(CHECK_FILE_S)
         if core.seal.is_open:
             with suppress(errors.Corrupt, errors.Diverged):
                 await unseal.check()

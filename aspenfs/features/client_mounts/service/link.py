@@ -626,12 +626,17 @@ class MemberLink:
 
     async def _follow_file(self) -> None:
         """Adopts a new line of the same client while it is connected, if the member admits its token."""
-        refused = ""
+        refused, settled = "", None
         while True:
             await trio.sleep(1)
             connection, known = self._connection, self.credentials
-            with contextlib.suppress(errors.AspenError):  # the next round tries again
+            with contextlib.suppress(errors.AspenError, OSError):  # the next round tries again
+                with self._path.open("rb") as file:
+                    seen = file.read(credentials_file.FILE_BYTES_MAX), self._saved
+                if seen == settled:  # parsing the certificates takes far longer
+                    continue
                 found = credentials_file.read(self._path)
+                settled = seen if found == self._saved else None
                 if (
                     connection is None
                     or found == self._saved

@@ -17,6 +17,7 @@ from aspenfs.features.files.core.orphans import BATCH
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
+from aspenfs.host.shared_timer import poll
 
 log = logging.getLogger(__name__)
 
@@ -83,9 +84,9 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         for work in (tree.trash.expire, tree.quotas.maintain):
             nursery.start_soon(repeat, CARE_S, partial(_on_maintenance_node, tree, work))
         period_s = PUBLISH_S if resources.has_network else ROUND_S
-        nursery.start_soon(repeat, period_s, partial(_update_ledger, tree))
+        nursery.start_soon(repeat, period_s, partial(poll, period_s, tree.gate.update_ledger))
         if resources.has_network:
-            nursery.start_soon(repeat, PUBLISH_S, partial(_publish, tree))
+            nursery.start_soon(repeat, PUBLISH_S, tree.locks.publish, tree.locks.tables.must_move_to_rows)
 
 
 async def _reap(tree: FilesTree) -> float | None:
@@ -99,15 +100,6 @@ async def _reap(tree: FilesTree) -> float | None:
 async def _on_maintenance_node(tree: FilesTree, work: Callable[[], Awaitable[None]]) -> None:
     if tree.orphans.runs_maintenance:
         await work()
-
-
-async def _update_ledger(tree: FilesTree) -> None:
-    tree.gate.update_ledger()
-
-
-async def _publish(tree: FilesTree) -> None:
-    if not tree.store.alone:
-        await tree.locks.publish()
 
 
 async def end(resources: Resources, tree: FilesTree) -> None:

@@ -1,0 +1,88 @@
+"""Measures the steps of the daemon's event loop, and logs the request behind a long one.
+
+A step is the time between two polls, during which no new request is read. It is elapsed time, so it includes
+waits for the disk and for a CPU. The loop only reads the clock; a thread samples the stack of a long step.
+"""
+
+import logging
+import math
+import sys
+import threading
+import traceback
+from time import monotonic
+from types import FrameType
+from typing import Final
+
+import trio
+
+from aspenfs.control.protocol import ControlRequest
+from aspenfs.fuse import tap, waiting
+from aspenfs.host.polling import current_poller
+
+log = logging.getLogger(__name__)
+
+LONG_S: Final = 0.05  # such steps are counted
+_SAMPLE_S: Final = 0.25
+LOGGED_S: Final = LONG_S + _SAMPLE_S  # such a step has been sampled; an election can begin at 0.7 s
+_LOG_PAUSE_S: Final = 10.0  # unless a step is the longest so far
+_FUNCTIONS_MAX: Final = 12  # in one line of the log
+
+
+class LoopSteps:
+    def __init__(self) -> None:
+        self._began_s, self._longest_s, self._long, self._logged_at_s = math.inf, 0.0, 0, -math.inf
+        self._sample = math.nan, ""  # the beginning of a step, and what it was doing
+
+    def figures(self) -> dict[str, float]:
+        return {"loop_longest_step_seconds": round(self._longest_s, 4), "loop_long_steps_total": self._long}
+
+    async def run(self) -> None:
+        """Measures the running loop until cancelled."""
+        if (poller := current_poller()) is None:
+            return
+        poller.on_wait, ended = self.note_wait, threading.Lock()
+        with ended:  # a timed wait costs less on a lock than on an event
+            arguments = threading.get_ident(), ended
+            threading.Thread(target=self._watch, args=arguments, name="loop-steps", daemon=True).start()
+            await trio.sleep_forever()
+
+    def note_wait(self, from_s: float, until_s: float) -> None:
+        """Ends a step where the loop has begun to wait, and begins the next."""
+        began_s, self._began_s = self._began_s, until_s
+        step_s = from_s - began_s
+        if step_s > LONG_S:
+            self._long += 1
+            if step_s > LOGGED_S and (step_s > self._longest_s or from_s - self._logged_at_s > _LOG_PAUSE_S):
+                self._logged_at_s, (sampled, text) = from_s, self._sample
+                text = text if sampled == began_s else "no sample: the process may not have been running"
+                log.info("slow step of the event loop: duration_ms=%d %s", step_s * 1000, text)
+        if step_s > self._longest_s:
+            self._longest_s = step_s
+
+    def _watch(self, thread: int, ended: threading.Lock) -> None:
+        while not ended.acquire(timeout=_SAMPLE_S):
+            began_s = self._began_s
+            if monotonic() - began_s > LONG_S and self._sample[0] != began_s:
+                frame = sys._current_frames().get(thread)  # noqa: SLF001 – documented
+                if frame is not None and frame.f_code.co_name not in ("dispatch", "readable"):  # these wait
+                    self._sample = began_s, _describe(frame)
+                del frame
+
+
+def _describe(innermost: FrameType) -> str:
+    """Returns the request and the functions of a stack. It shows no argument, since any may be secret."""
+    request, functions = "", []
+    for frame, line in traceback.walk_stack(innermost):
+        module, name = frame.f_globals.get("__name__", ""), frame.f_code.co_qualname
+        if frame is innermost or module.startswith("aspenfs."):
+            functions.append(f"{name}:{line}")
+        if name == "WorkerTurns._steps" and (worker := frame.f_locals.get("worker")):
+            header = waiting.Request(waiting.suspended.get(worker.task) or tap.head()).header
+            request = f"opcode={header.opcode} inode={header.inode} uid={header.uid} pid={header.pid} "
+        elif module == "aspenfs.control.server":
+            match frame.f_locals:
+                case {"request": ControlRequest(method=method), "uid": uid, "pid": pid}:
+                    request = f"method={method} uid={uid} pid={pid} "
+    if len(functions) > _FUNCTIONS_MAX:
+        functions[_FUNCTIONS_MAX // 2 : -_FUNCTIONS_MAX // 2] = ["..."]
+    return f"{request}in {' > '.join(reversed(functions))}"
