@@ -48,6 +48,7 @@ from aspenfs.state_machine.types import (
 LEVEL: Final = levels.FIRST + 1
 SWEPT_ROWS: Final = 200  # by one transaction
 ABANDONED_NS: Final = 300 * 1_000_000_000  # after the last transaction of an unfinished copy
+NAMES_A_STEP: Final = 512  # some 3 ms
 
 
 class Forge:
@@ -74,6 +75,8 @@ class Forge:
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
         self._open: dict[bytes, Repository] = {}
         self._snapshot = snapshot
+        self.names_version = 0  # changes whenever `names` may
+        self.with_new_packs: set[bytes] = set()  # the ids of repositories; the maintenance takes them out
         self.waiting = WaitingIndex(store, self.by_id, chunks.yield_to_loop)
 
     def as_of(self, old: Store, clock: Clock) -> "Forge":
@@ -96,6 +99,10 @@ class Forge:
             key = event.key
             if key.startswith(rows.KEYSPACE):
                 self.waiting.note(key)
+                if key[:3] == rows.NAME:
+                    self.names_version += 1
+                elif key[:3] == rows.PACK and event.previous is None:
+                    self.with_new_packs.add(key[3 : 3 + rows.ID_BYTES])
                 has_id = key[:3] not in (rows.NAME, rows.REDIRECT)
                 found = self._open.get(key[3 : 3 + rows.ID_BYTES]) if has_id else None
                 if found is not None:
@@ -109,6 +116,7 @@ class Forge:
         holds.
         """
         self.waiting.forget()
+        self.names_version += 1
         held = WeakValueDictionary(self._open)
         self._open.clear()
         for identity, repository in held.items():
@@ -148,11 +156,20 @@ class Forge:
                     return repository
         return self.find(name)
 
-    def names(self, folder: str = "") -> list[str]:
-        """Returns the sorted names of all repositories below a folder."""
+    def names(self, folder: str = "", limit: int = 0, after: str = "") -> list[str]:
+        """Returns the sorted names of the repositories below a folder: all, or up to `limit` after one."""
         start = rows.NAME + (f"{folder}/".encode() if folder else b"")
-        found = self.store.range(start, prefix_end(start), keys_only=True)
+        first = rows.NAME + after.encode() + b"\0" if after else start
+        found = self.store.range(first, prefix_end(start), limit=limit, keys_only=True)
         return [key[len(rows.NAME) :].decode() for key, _ in found]
+
+    async def all_names(self, folder: str = "") -> list[str]:
+        """Returns `names`, and lets other tasks run while it reads many."""
+        found = page = self.names(folder, NAMES_A_STEP)
+        while len(page) == NAMES_A_STEP:
+            await self.chunks.yield_to_loop()
+            found += (page := self.names(folder, NAMES_A_STEP, found[-1]))
+        return found
 
     def tracker(self, repository: Repository) -> Tracker:
         """Returns the tracker for a repository's issues, patches and checks. A tracker has no state of its
@@ -213,8 +230,8 @@ class Forge:
         """Returns why no new repository can have this name, or an empty string."""
         if self.store.get(rows.NAME + name.encode()) is not None:
             return f"there is a repository {name} already"
-        if self.names(name):
-            return f"{name} is a folder: {self.names(name)[0]} lies in it"
+        if inside := self.names(name, 1):
+            return f"{name} is a folder: {inside[0]} lies in it"
         if any(self.store.get(rows.NAME + name[:at].encode()) for at, one in enumerate(name) if one == "/"):
             return f"a part of {name} is a repository, and no folder"
         return ""

@@ -4,7 +4,7 @@ own mirrors.
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import trio
@@ -23,17 +23,21 @@ from aspenfs.features.forge.service.garbage_collection import (
     time_to_keep_ns,
 )
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.features.forge.service.repack import is_merge_due, merge
+from aspenfs.features.forge.service.repack import PACKS_MAX, count_small_packs, is_merge_due, merge
+from aspenfs.host.shared_timer import poll
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 60  # between two turns
+BUSY_PACKS_MAX: Final = 2 * PACKS_MAX  # more small packs do not wait for the next turn
+_PUSHES_S: Final = 1.0
 RETRY_NS: Final = 3600 * SECOND_NS  # after the start of a run that has failed, or still runs on another host
 
 
 async def run(service: ForgeService) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_run_mirrors, service)
+        nursery.start_soon(_follow_pushes, service)
         while True:
             await trio.sleep(INTERVAL_S)
             if service.resources.chunks.replicas.removes_rows:
@@ -47,11 +51,32 @@ async def maintain_repositories(forge: Forge, host: GitHost) -> None:
     """
     with _logged("deleted repositories"):
         await forge.sweep_deleted()
-    for name in forge.names():
+    for name in await forge.all_names():
         await trio.lowlevel.checkpoint()
         with _logged(name):
             async with host.packing:
                 await _maintain(forge, host, forge.find(name))
+
+
+async def _follow_pushes(service: ForgeService) -> None:
+    forge = service.forge
+    while True:
+        await poll(_PUSHES_S, lambda: forge.with_new_packs)
+        if service.resources.chunks.replicas.removes_rows:
+            await maintain_busy_repositories(forge, service.host)
+        else:
+            forge.with_new_packs.clear()
+
+
+async def maintain_busy_repositories(forge: Forge, host: GitHost) -> None:
+    """Maintains the repositories that have just received many packs."""
+    pushed, forge.with_new_packs = forge.with_new_packs, set()
+    for identity in pushed:
+        async with host.packing:
+            with _logged("a repository"), suppress(errors.Stale):  # it was deleted
+                if count_small_packs(repository := forge.by_id(identity)) > BUSY_PACKS_MAX:
+                    with _logged(repository.settings.name):
+                        await _maintain(forge, host, forge.find(repository.settings.name))
 
 
 async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None:

@@ -59,7 +59,7 @@ async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
     forge, listed = requester.service.forge, []
-    for name in forge.names(check_line("folder", given.get("folder", ""), empty=True)):
+    for name in await forge.all_names(check_line("folder", given.get("folder", ""), empty=True)):
         with suppress(errors.NotFound, errors.Stale):  # deleted or renamed meanwhile
             if requester.may_read(repository := forge.find(name)):
                 listed.append(describe_repository(requester.service, repository))

@@ -25,15 +25,22 @@ from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)
 
-PACKS_MAX: Final = 50  # more are merged in the background
+PACKS_MAX: Final = 6  # more small packs are merged in the background: each adds some 25 requests to a push
 LOOSE_MAX: Final = 2_000  # likewise
 GROUP_MAX: Final = 60  # rows that one transaction retires: each may hold 16 KiB
 _UNMERGED_MAX: Final = 40  # packs
 
 
+def count_small_packs(repository: Repository) -> int:
+    """Returns the number of packs that a merge would replace."""
+    in_use = {name: stored for name, stored in repository.packs.items() if not stored.retired_ns}
+    return len(choose_packs(in_use, repository.collection.read()[0].collected_ns))
+
+
 def is_merge_due(repository: Repository) -> bool:
-    in_use = sum(not stored.retired_ns for stored in repository.packs.values())
-    return in_use > PACKS_MAX or len(repository.loose(b"", limit=LOOSE_MAX)) == LOOSE_MAX
+    return (
+        count_small_packs(repository) > PACKS_MAX or len(repository.loose(b"", limit=LOOSE_MAX)) == LOOSE_MAX
+    )
 
 
 def choose_packs(packs: Mapping[bytes, StorageRecord], collected_ns: int) -> dict[bytes, StorageRecord]:

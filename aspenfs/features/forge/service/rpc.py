@@ -59,7 +59,7 @@ def forge_commands(service: ForgeService) -> Mapping[str, Command]:
         await forge.store.barrier()
         user = who(call.uid)
         listed = []
-        for number, name in enumerate(list(forge.names(call.params.get("folder", ""))), 1):
+        for number, name in enumerate(await forge.all_names(call.params.get("folder", "")), 1):
             with suppress(errors.NotFound):  # deleted or renamed since the listing began
                 if (repository := forge.find(name)).settings.may_read(user):
                     listed.append(describe_repository(service, repository))

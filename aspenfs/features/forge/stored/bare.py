@@ -29,7 +29,7 @@ class BareRepositories:
     def _repositories(self, folder: str) -> Iterator[Entry]:
         below = f"{folder}/" if folder else ""
         for name in sorted({path[len(below) :].partition("/")[0] for path in self._forge.names(folder)}):
-            if self._forge.names(below + name):
+            if self._forge.names(below + name, 1):
                 yield self._directory(name.encode(), partial(self._repositories, below + name))
             else:  # no policy guards the copy, so only its owner may read it
                 yield self._directory((name + SUFFIX).encode(), partial(self._bare, below + name), 0o700)

@@ -25,6 +25,7 @@ from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Attr, Caller
 
 EMPTY_FOLDERS_MAX: Final = 100  # of one user on a host
+_OPENED_A_STEP: Final = 32  # repositories in a listing; the first lookup of each reads its refs
 # Raises unless the caller may create or delete the repository of a name, or make the folder NAME/.
 Permit = Callable[[Caller, SecretsOperation, str], Awaitable[None]]
 
@@ -44,6 +45,7 @@ class RepositoryFolder(ForgeNode):
         self._forge, self._area, self._fresh, self.path = forge, area, fresh, path
         self.key, self._below = ("folder", path), f"{path}/" if path else ""
         self._made_ns = forge.clock.time_ns()
+        self._listed: tuple[int, Sequence[bytes]] = -1, ()  # each page of a listing asks for all names
         if not path:
             self.kept = LASTING
 
@@ -74,16 +76,28 @@ class RepositoryFolder(ForgeNode):
 
     def _folder(self, path: str) -> "RepositoryFolder | None":
         return (
-            RepositoryFolder(self._forge, self._area, self._fresh, path) if self._forge.names(path) else None
+            RepositoryFolder(self._forge, self._area, self._fresh, path)
+            if self._forge.names(path, 1)
+            else None
         )
 
     async def names(self) -> Sequence[bytes]:
         await self._fresh()
+        if (version := self._forge.names_version) == self._listed[0]:
+            return self._listed[1]
         found: set[str] = set()
-        for name in self._forge.names(self.path):
+        for name in await self._forge.all_names(self.path):
             first, _, rest = name.removeprefix(self._below).partition("/")
             found.update((first,) if rest else (first, first + SUFFIX))
-        return [name.encode() for name in sorted(found)]
+        self._listed = version, [name.encode() for name in sorted(found)]
+        return self._listed[1]
+
+    async def find_all(self, names: Sequence[bytes]) -> list[ForgeNode | None]:
+        found = await super().find_all(names[:_OPENED_A_STEP])
+        for start in range(_OPENED_A_STEP, len(names), _OPENED_A_STEP):
+            await self._forge.chunks.yield_to_loop()
+            found += await super().find_all(names[start : start + _OPENED_A_STEP])
+        return found
 
 
 class WritableFolder(RepositoryFolder):
@@ -106,7 +120,7 @@ class WritableFolder(RepositoryFolder):
         return directory_attr(ino, 0o777, 0, 0, self._made_ns)  # the policies decide
 
     def _folder(self, path: str) -> RepositoryFolder | None:
-        if not self._forge.names(path) and (not self._empty_at(path) or self._forge.obstacle(path)):
+        if not self._forge.names(path, 1) and (not self._empty_at(path) or self._forge.obstacle(path)):
             return None
         return WritableFolder(
             self._forge, self._area, self._fresh, self._people, self._permit, self._empty, path
@@ -117,7 +131,8 @@ class WritableFolder(RepositoryFolder):
 
     async def names(self) -> Sequence[bytes]:
         inner = [one.removeprefix(self._below) for one in self._empty if one.startswith(self._below)]
-        return sorted({*await super().names(), *(one.partition("/")[0].encode() for one in inner)})
+        stored = await super().names()
+        return sorted({*stored, *(one.partition("/")[0].encode() for one in inner)}) if inner else stored
 
     def _audited(self, caller: Caller, method: str, **params: Any) -> AbstractContextManager[None]:
         subject = self._people.who(caller.uid, caller.gid).subject
@@ -133,7 +148,7 @@ class WritableFolder(RepositoryFolder):
         ]:
             del self._empty[filled]
         has_room = list(self._empty.values()).count(uid) < EMPTY_FOLDERS_MAX
-        if has_room and path and not self._forge.names(path):
+        if has_room and path and not self._forge.names(path, 1):
             self._empty[path] = uid
         return has_room
 

@@ -16,6 +16,7 @@ from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.tree.bare.files import (
     BareDirectory,
     BareNode,
+    CommonConfigFile,
     FixedContentFile,
     GitDirectory,
     LfsObjectFile,
@@ -117,6 +118,8 @@ def _from_description(area: MountedRepository, kind: str, details: list[Any]) ->
             return GitDirectory(area, *details)
         case "directory":
             return BareDirectory(area, *details)
+        case "fixed" if tuple(details[1]) == CommonConfigFile.kept:
+            return CommonConfigFile(area, details[0])
         case "fixed":
             return FixedContentFile(area, None, details[0], ForgeCacheTimeouts(*details[1]))
         case "config":

@@ -18,7 +18,11 @@ from aspenfs.features.forge.core.objects.pack_format import BLOB, COMMIT, GitObj
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.service.garbage_collection import is_collection_due
-from aspenfs.features.forge.service.maintenance import maintain_repositories
+from aspenfs.features.forge.service.maintenance import (
+    BUSY_PACKS_MAX,
+    maintain_busy_repositories,
+    maintain_repositories,
+)
 from aspenfs.features.forge.service.repack import PACKS_MAX
 from tests.support.forge.forges import Bytes
 from tests.support.forge.hosted import Hosted, in_trio
@@ -312,3 +316,16 @@ async def test_a_read_follows_an_object_out_of_a_pack_that_is_removed(
     monkeypatch.setattr(repository.chunks, "read", read_late)
     assert await (await locate(repository, name_of(OLDER[0]))).type() == COMMIT
     assert pack not in hosted.packs()
+
+
+@in_trio
+async def test_many_pushes_leave_few_packs_and_the_large_one_alone(tmp_path: Path) -> None:
+    hosted = await Hosted(tmp_path).create()
+    await hosted.push("main", OLDER + MAIN + FIRST)
+    large, small = hosted.packs(), [GitObject(BLOB, b"%d" % n) for n in range(BUSY_PACKS_MAX + 2)]
+    for one in small:
+        await hosted.take(pack_of(one))
+        await maintain_busy_repositories(hosted.forge, hosted.host)
+    assert large < hosted.packs()
+    assert len(hosted.packs()) == 3
+    assert await hosted.has(small)

@@ -1,6 +1,7 @@
 """The rules behind `git init`, `git clone`, `git config` and `mv` in forge/, without a kernel."""
 
 import os
+from unittest.mock import Mock
 
 import pytest
 
@@ -160,3 +161,31 @@ async def test_an_index_is_its_users_and_ends_with_the_repository(team, tmp_path
     await team.forge.delete("r", ADMIN)
     paths.tree.drop_abandoned()
     assert not list((tmp_path / "host-indexes").iterdir())
+
+
+@in_team
+async def test_a_cached_config_is_not_opened_after_a_change_on_another_host(team, tmp_path):
+    here, there = Paths(team, tmp_path), Paths(team, tmp_path)
+    ino = await here.ino("r.git/config")
+    assert here.tree.timeouts_of(ino).entry_timeout_s
+    await configure(there, "r.git", REMOTE)
+    with pytest.raises(errors.Stale):
+        await here.tree.open(ino, os.O_RDONLY, here.caller)
+    here.caller = user(4711)
+    assert not here.tree.timeouts_of(await here.ino("r.git/config")).entry_timeout_s
+
+
+@in_team
+async def test_a_folder_is_read_in_steps_and_again_only_after_a_change(team, tmp_path, monkeypatch):
+    monkeypatch.setattr("aspenfs.features.forge.core.repositories.NAMES_A_STEP", 2)
+    paths = Paths(team, tmp_path)
+    team.forge.names = names = Mock(wraps=team.forge.names)
+    for count in range(1, 6):
+        await team.forge.create(f"many/{count}", ADMIN)
+        ino = await paths.ino("many")
+        await paths.tree.prepare_listing(ino)
+        assert all(call.args[1] in (1, 2) for call in names.call_args_list)
+        names.reset_mock()
+        await paths.tree.prepare_listing(ino)
+        assert len(paths.tree.list_names(ino, None, 100)[0]) == 2 * count
+        names.assert_not_called()

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
 from aspenfs.features.forge.tree.bare.layout import CONFIG
 from aspenfs.limits import KIB
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.types import delete, put
+from aspenfs.state_machine.types import delete, prefix_end, put
 
 CONFIG_BYTES_MAX: Final = 8 * KIB  # some 50 remotes; the ledger has a copy
 _SECTION: Final = re.compile(rb'\[([\w-]+)(?: "([^"\\:\0]+)")?\]')
@@ -99,6 +99,11 @@ def sparing_patches(settings: bytes) -> bytes:
 def stored_settings(repository: Repository, uid: int) -> bytes:
     record = repository.store.get(_key(repository, uid))
     return record.value if record else b""
+
+
+def has_any_settings(repository: Repository) -> bool:
+    start = rows.GIT_CONFIG + repository.id
+    return bool(repository.store.range(start, prefix_end(start), limit=1))
 
 
 async def store_settings(repository: Repository, uid: int, former: bytes, settings: bytes) -> None:

@@ -24,7 +24,7 @@ from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.objects.storage import StoredBytes
 from aspenfs.features.forge.core.refs.packed import without_patches
 from aspenfs.features.forge.core.refs.tags import packed_refs
-from aspenfs.features.forge.tree.bare.config import sparing_patches, stored_settings
+from aspenfs.features.forge.tree.bare.config import has_any_settings, sparing_patches, stored_settings
 from aspenfs.features.forge.tree.bare.layout import (
     CONFIG,
     DERIVED_DIRECTORIES,
@@ -110,6 +110,20 @@ class OwnConfigFile(FixedContentFile):
         await super().enter(caller)
         if caller is not None and caller.uid != self.uid:
             raise errors.Stale("this is another user's config")  # the kernel looks the name up again
+
+
+class CommonConfigFile(FixedContentFile):
+    """`config` while it is the same for all callers. Git reads it often, so the kernel may cache its name."""
+
+    kept = ForgeCacheTimeouts(1.0, 5.0)
+
+    def __init__(self, area: MountedRepository, content: bytes = CONFIG) -> None:
+        super().__init__(area, (b"common config", content), content, self.kept)
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        await super().enter(caller)
+        if caller and (stored_settings(self.area.repository, caller.uid) or self.area.hides_patches(caller)):
+            raise errors.Stale("the caller has another config by now")  # the kernel looks the name up again
 
 
 class StoredObjectFile(BareNode):
@@ -261,6 +275,8 @@ class BareDirectory(BareNode):
 
     def _config(self, caller: Caller | None) -> ForgeNode:
         area = self.area
+        if not area.ref_below(PATCHES[:-1]) and not has_any_settings(area.repository):
+            return CommonConfigFile(area)
         text = CONFIG + UNHIDE_PATCHES * area.hides_patches(caller)
         if caller is not None and (stored := stored_settings(area.repository, caller.uid)):
             own = area.creation.unstored_settings(caller) or stored
