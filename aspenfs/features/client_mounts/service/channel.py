@@ -140,6 +140,7 @@ class ClientChannel(PeerChannel):
 
     def _take_ping(self, clock_s: float, closed: tuple[int, ...]) -> None:
         self.clock_ahead_s = clock_s - trio.current_time()
+        self.cache.drop_unwanted()
         if closed and not self.is_leaving:
             self._tasks.start_soon(self.session.close, self.session.take_readers(closed))
 

@@ -56,6 +56,7 @@ class ClientCache:
     def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
         self._session, self._notify, self._filesystem = session, notify, session.member.filesystem
         self.known: dict[int, Known] = {}  # by number, the oldest first
+        self._unwanted: set[int] = set()  # the client has forgotten them, and not yet reported their close
         self._bases = {session.scopes[tree].tree: tree << TREE_SHIFT for tree in (FILES, KV, SNAPSHOTS)}
         # The inodes that were invalidated since the last answer, each with whether its data was. Only an
         # answer fills the client's cache, so it needs no second notice before that.
@@ -80,6 +81,7 @@ class ClientCache:
         """Records an inode that was found below `path`, for an answer. From now on it gets notices."""
         scope, number = self._session.scopes[path.tree], path.tree << TREE_SHIFT | ino
         known = self.known.pop(number, None)
+        self._unwanted.discard(number)
         if known is None or known.path != path:
             has_left = path.tree == KV and not scope.contains(path, ino)  # it is open
             ticket = b"" if has_left else self._ticket(path, scope.describe(ino))
@@ -124,9 +126,12 @@ class ClientCache:
 
     def forget(self, numbers: Iterable[int]) -> None:
         """Drops inodes at the client's wish. It is told, since an answer on its way may give it one again."""
-        for number in numbers:
-            if number in self.known and number not in self._session.open_counts:
-                self._unbind(number)
+        self._unwanted.update(number for number in numbers if number in self.known)
+        self.drop_unwanted()
+
+    def drop_unwanted(self) -> None:
+        for number in self._unwanted - self._session.open_counts.keys():
+            self._unbind(number)
 
     def _unbind(self, number: int) -> None:
         self._drop(number)
@@ -134,6 +139,7 @@ class ClientCache:
 
     def _drop(self, number: int) -> None:
         known = self.known.pop(number)
+        self._unwanted.discard(number)
         self._invalidated.pop(number, None)
         self._removed_bytes -= self._removed.pop(number, 0)
         if known.path.tree != SECRETS:

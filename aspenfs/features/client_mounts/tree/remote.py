@@ -145,8 +145,6 @@ class RemoteExport:
                     numbers += [inode.number] if inode.number else []
                     self.listings.drop(inode)
                     table.drop(inode)
-        if numbers and self.files.closed:  # the member keeps an inode that it still takes for open
-            self.link.ping()
         for start in range(0, len(numbers), ITEMS_MAX // 8):
             some = numbers[start : start + ITEMS_MAX // 8]
             self.link.start(RemoteCall("forget", (some,), is_repeatable=False, check=_refuse))
