@@ -134,9 +134,9 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 @click.option(
     "--stale",
     is_flag=True,
-    help="What this node has, without asking the others: for when there is no majority.",
+    help="What this node has, without asking the others: for when there is no quorum.",
 )
-@click.option("--skip-damaged", is_flag=True, help="Go on when a chunk of a file can be read nowhere.")
+@click.option("--skip-damaged", is_flag=True, help="Continue when a chunk of a file can be read nowhere.")
 @click.option(
     "--keep-objects",
     "keep_ms",

@@ -580,7 +580,7 @@ class Node:
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
         if self._facts.pop("ended a backup", False):
-            warnings.append("the restart has ended a running backup: run `aspen backup` again")
+            warnings.append("the restart has aborted a running backup: run `aspen backup` again")
         for problem in self.cluster.describe().problems:
             if problem == WAS_REMOVED or problem.cause.startswith(REFUSED):
                 warnings = [f"{problem.cause}: {problem.advice}"]  # it is the cause of all others

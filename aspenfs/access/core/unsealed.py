@@ -231,7 +231,7 @@ class UnsealedCore:
         """
         if self.leases.has_below(source):  # a lease finds its engine by the path
             raise errors.InvalidArgument(
-                f"{source}/ has leases: wait for their end, or write sys/leases/revoke-prefix/{source}"
+                f"{source}/ has leases: let them expire, or write sys/leases/revoke-prefix/{source}"
             )
         if (mount := (await self.mounts.table()).get(source)) is not None:
             await self._clear(target, mount.type)

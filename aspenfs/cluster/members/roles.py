@@ -103,7 +103,7 @@ class Roles:
             ClusterProblem(
                 f"{self._name(node)} stays a learner: {obstacle}",
                 f"it has all data and serves it. It becomes a voter when that changes; "
-                f"aspen member demote {self._name(node)} keeps it a learner, and ends this warning",
+                f"aspen member demote {self._name(node)} keeps it a learner, and clears this warning",
             )
             for node, obstacle in obstacles.items()
             if obstacle

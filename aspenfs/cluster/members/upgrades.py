@@ -83,4 +83,6 @@ class LevelUpgrader:
         consensus = self._store.consensus
         if consensus.leading and consensus.raise_level(self._known()):
             consensus.wake()
-            logger.info("all members know a higher feature level than %d: it is raised, for good", self.level)
+            logger.info(
+                "all members know a higher feature level than %d: it is raised permanently", self.level
+            )

@@ -1,4 +1,4 @@
-"""The methods with which people other than root create and manage repositories (docs/forge/accounts.md).
+"""The methods with which people other than root create and manage repositories (docs/reference/access.md).
 
 Each change needs `sudo` beside its capability on forge/NAME, so a policy that was written for clones and
 pushes allows none. Except for a new repository, the caller must also be among its admins.
