@@ -145,29 +145,26 @@ def stat_cold(t, n):
     yield t.loop([os.path.join(t.flat, f"f{i % 1000}") for i in range(n)], os.stat)
 
 
-def list_stat(t, n):
+def run_ls(t, n):
     entries = 0
     end = time.perf_counter() + t.cap
     while entries < n and time.perf_counter() < end:
-        names = os.listdir(t.flat)
-        for name in names:
-            os.lstat(os.path.join(t.flat, name))
-        entries += len(names)
+        entries += subprocess.check_output(["ls", "-l", t.flat]).count(b"\n") - 1
     return entries
 
 
-@workload(1000, "lstat + 1/1000 (open getdents close)")
+@workload(1000, "an entry of `ls -l`")
 def ls_cold(t, n):
     drop_caches(2)
     yield
-    yield list_stat(t, n)
+    yield run_ls(t, n)
 
 
-@workload(5000, "lstat + 1/1000 (open getdents close)")
+@workload(5000, "an entry of `ls -l`")
 def ls_hot(t, n):
-    list_stat(t, 1000)
+    run_ls(t, 1000)
     yield
-    yield list_stat(t, n)
+    yield run_ls(t, n)
 
 
 @workload(100, "open write close")

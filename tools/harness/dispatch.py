@@ -25,9 +25,10 @@ STOPPED = (KeyboardInterrupt, SystemExit)  # what Ctrl-C and SIGTERM raise in a 
 
 def summaries(tool: str) -> dict[str, str]:
     """Returns the first line of each run's docstring, by the run's name. It imports none of them."""
+    paths = (ROOT / "tools" / FOLDERS[tool]).glob("*.py")
     return {
         path.stem.replace("_", "-"): ast.get_docstring(ast.parse(path.read_bytes())).partition("\n")[0]
-        for path in sorted((ROOT / "tools" / FOLDERS[tool]).glob("*.py"))
+        for path in sorted(paths, key=lambda path: (path.stem != "main", path))
         if b"\ndef add_arguments(" in path.read_bytes()
     }
 
