@@ -20,7 +20,7 @@ from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, No
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject, decide
 from aspenfs.access.core.engine_types import EngineType
 from aspenfs.access.core.executor import Executor, run_inline
-from aspenfs.access.core.identity.people import Account, Accounts, People, no_accounts
+from aspenfs.access.core.identity.people import CACHE_NS, Account, Accounts, People, no_accounts
 from aspenfs.access.core.local_subjects import LocalSubjects
 from aspenfs.access.core.logins.method import Fetch, no_fetch
 from aspenfs.access.core.logins.methods import METHODS
@@ -50,6 +50,7 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.store import Store
 
 _SEALED: Final = {route.path: route for route in routes.SEALED}
+_NO_SEGMENTS: Final = frozenset({"", ".", ".."})
 
 
 class CallerCredentials(NamedTuple):
@@ -104,7 +105,10 @@ class AccessCore:
         self.seal = Seal(store, keys, clock, entropy, inherited)
         self.members = members(self.seal)
         self.status = SystemStatus(self.seal, clock, node)
-        self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
+        self._authorizers: RevisionCache[tuple[CallerCredentials, int], Authorizer] = RevisionCache(store)
+        self._users: RevisionCache[tuple[int, int, int], CallerIdentity] = RevisionCache(store)
+        self._targets: RevisionCache[tuple[str, SecretsOperation], RequestTarget] = RevisionCache(store)
+        self._current: RevisionCache[int, UnsealedCore] = RevisionCache(store)  # prepared, by key term
         self._opened: tuple[bytes, UnsealedCore] | None = None
         self._hashed: Callable[[str], str] | None = None
         self.acts = ActRecorder(clock, owner)
@@ -117,10 +121,16 @@ class AccessCore:
         assert self._opened is None
         self.engine_types = {**self.engine_types, **engine_types}
 
+    def period(self) -> int:
+        """Returns a number that changes when the host's users and groups must be looked up again."""
+        return self.clock.monotonic_ns() // CACHE_NS
+
     def opened(self) -> UnsealedCore:
         """Returns the engines and stores that need the keys. Raises Sealed if the node is sealed."""
         if not self.seal.keys.term:  # init needs them before the node counts as open
             raise self.seal.refusal()
+        if opened := self._current.get(self.seal.keys.term):
+            return opened
         realm = self.seal.needed().realm
         if self._opened is None or self._opened[0] != realm:
             opened = UnsealedCore(
@@ -141,9 +151,12 @@ class AccessCore:
         return self._opened[1]
 
     async def _prepared(self) -> UnsealedCore:
+        term, revision = self.seal.keys.term, self.store.revision
+        if self.seal.is_open and (opened := self._current.get(term)):
+            return opened
         await self.seal.prepare()
         self._hashed = await self.opened().path_hashes.load()
-        return self.opened()
+        return self._current.keep(term, self.opened(), revision)
 
     def _system(self) -> SystemEngine:
         return SystemEngine(
@@ -160,6 +173,8 @@ class AccessCore:
     async def close(self) -> None:
         """Seals this node and drops everything that the engines have cached, including private keys."""
         self._opened = self._hashed = None
+        self._current.clear()
+        self._targets.clear()
         await self.seal.seal(by_request=True)
 
     async def request(
@@ -184,7 +199,7 @@ class AccessCore:
         if path not in _SEALED:
             if barrier:
                 await self.store.barrier()  # to see revocations made on other nodes
-            await self.seal.prepare()
+            await self._prepared()
             shown = (await self.opened().path_hashes.load())(path)
         elif operation is SecretsOperation.READ:
             return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
@@ -270,8 +285,11 @@ class AccessCore:
         data: JSON,
         wrap_ttl_s: int,
     ) -> SecretsResponse:
-        opened = self.opened()
-        target = RequestTarget(opened.mounts, await opened.mounts.find(path), path, operation)
+        opened, revision = self.opened(), self.store.revision
+        if (target := self._targets.get((path, operation))) is None:
+            target = RequestTarget(opened.mounts, await opened.mounts.find(path), path, operation)
+            if self._opened is not None:  # else it was sealed meanwhile, and must keep no engine
+                self._targets.keep((path, operation), target, revision)
         if target.is_open:
             identity = anonymous_identity(caller)
         else:
@@ -308,11 +326,16 @@ class AccessCore:
         if caller.uid is None or caller.gid is None:
             raise errors.AccessDenied("permission denied: show a token")
         uid = 0 if caller.uid == self.owner else caller.uid
-        known = await _user_identity(opened, uid, caller.gid, caller.pid, self.host())
+        key, revision = (uid, caller.gid, self.period()), self.store.revision
+        if (user := self._users.get(key)) is None:
+            user = await _user_identity(opened, uid, caller.gid, caller.pid, self.host())
+            self._users.keep(key, user, revision)
+        elif user.pid != caller.pid:
+            user = self._users.keep(key, replace(user, pid=caller.pid), revision)
         if entry is not None:
-            entry.identified(known)
-        check_enabled(known.person)
-        return known
+            entry.identified(user)
+        check_enabled(user.person)
+        return user
 
     def account(self, uid: int) -> Account | None:
         """Returns this host's account of a uid, if it has one."""
@@ -344,7 +367,8 @@ class AccessCore:
         if not self.seal.is_open:
             self._authorizers.clear()
             raise self.seal.refusal()
-        known, revision = self._authorizers.get(caller), self.store.revision
+        key = caller, self.period() if caller.token is None else 0
+        known, revision = self._authorizers.get(key), self.store.revision
         if known is not None:
             return known
         opened = await self._prepared()
@@ -364,7 +388,7 @@ class AccessCore:
             lambda operation, path: self._entry(who, operation, hashed(path), identity),
             partial(self.request, caller, barrier=False),  # the VFS has waited for the store
         )
-        return self._authorizers.keep(caller, authorizer, revision)
+        return self._authorizers.keep(key, authorizer, revision)
 
     async def policy_authorizer(self, policy: str) -> "Authorizer":
         """Returns the rights of one policy, for what the node does on its holders' behalf. Raises Sealed."""
@@ -616,6 +640,6 @@ def clean(path: str) -> str:
     '..' segment.
     """
     path = path.strip("/")
-    if "\0" in path or any(part in ("", ".", "..") for part in path.split("/")):
+    if "\0" in path or not _NO_SEGMENTS.isdisjoint(path.split("/")):
         raise errors.InvalidArgument(f"not a path: {path[:80]!r}")
     return path

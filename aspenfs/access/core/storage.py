@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors, limits
 from aspenfs.access.core.listing import names_below
+from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.access.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
 from aspenfs.seams import Entropy
 from aspenfs.state_machine.store import Store
@@ -109,6 +110,7 @@ class SealedStorage:
         self._store, self._keys, self._entropy = store, keys, entropy
         self._prefix = ENTRIES + mount
         self._bound = b"aspenfs secrets row 1\0" + realm + mount
+        self._stats: RevisionCache[str, tuple[StorageStat | None]] = RevisionCache(store)
 
     def _key(self, path: str) -> bytes:
         encoded = path.encode()
@@ -143,12 +145,11 @@ class SealedStorage:
 
     def stat(self, path: str) -> StorageStat | None:
         self._check_open()
-        record = self._store.get(self._key(path))
-        return (
-            StorageStat(record.mod_revision, len(record.value) - OVERHEAD_BYTES)
-            if record is not None
-            else None
-        )
+        if (known := self._stats.get(path)) is None:
+            row = self._store.get(self._key(path))
+            found = None if row is None else StorageStat(row.mod_revision, len(row.value) - OVERHEAD_BYTES)
+            known = self._stats.keep(path, (found,), self._store.revision)
+        return known[0]
 
     def opens(self, path: str, record: Record, key: bytes) -> bool:
         """Whether the row key `key` decrypts `record`, the row at `path`."""

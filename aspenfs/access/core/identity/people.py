@@ -117,7 +117,8 @@ class People:
             person = await (self._of_name(name, named_ns) if gid is None else self._of_user(int(name), gid))
             if person.id and not person.is_linked:
                 person = replace(person, limit=await self._cached((person.id, "", None)))
-        return self._known.keep((key, named_ns), (revision, now_ns + CACHE_NS, person))[2]
+        ends_ns = (now_ns // CACHE_NS + 1) * CACHE_NS  # with all that follows from it: `AccessCore.period`
+        return self._known.keep((key, named_ns), (revision, ends_ns, person))[2]
 
     async def _entity(self, id_: str) -> IdentitySubject | None:
         """Returns the entity with this id, or the one into which it was merged."""

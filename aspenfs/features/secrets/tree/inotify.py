@@ -46,7 +46,7 @@ class SecretChanges(ChangeSource):
             found = await self._tree.find_unaudited(ino, self._path(ino, name))
         except (errors.NotFound, errors.NameTooLong):
             return None
-        return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:])
+        return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:4])
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         pager = await self._tree.list_unaudited(ino)

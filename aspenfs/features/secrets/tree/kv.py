@@ -131,7 +131,8 @@ class KvSecretsView(EngineView, WrittenView):
         if path in self._empty or self._has_below(path):
             if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
                 raise who.hide(self._data(path))
-            return directory(listed=who.may(SecretsOperation.LIST, self._directory(path)))
+            found = directory(listed=who.may(SecretsOperation.LIST, self._directory(path)))
+            return found._replace(lasts=path not in self._empty)
         secret = secret_of(path)
         reads, writes = (
             who.may(one, self._data(secret)) for one in (SecretsOperation.READ, SecretsOperation.UPDATE)
@@ -144,7 +145,8 @@ class KvSecretsView(EngineView, WrittenView):
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
         if metadata is not None and newest is not None and newest.is_readable(now_ns):
             size = self._versions.size(secret, metadata.current)
-            return value_file(size, newest.created_ns, reads=reads, writes=writes)
+            found = value_file(size, newest.created_ns, reads=reads, writes=writes)
+            return found._replace(lasts=not own and not newest.deletion_ns)
         if not any(writer.writing.is_new for writer in own):
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | 0o600, len(own[-1].buffer), now_ns)

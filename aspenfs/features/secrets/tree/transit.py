@@ -62,6 +62,9 @@ class TransitView(EngineView):
         return response.data
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
+        return (await self._find(who, path))._replace(lasts=True)
+
+    async def _find(self, who: Authorizer, path: str) -> ViewStat:
         key, _, name = path.partition("/")
         if not key:
             return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/keys/"))

@@ -9,6 +9,9 @@
 The kernel caches no content and no names, and attributes only briefly. Each open(2) checks the policies of
 the calling user again. While this node is sealed, everything except sys/ fails with ENOKEY.
 
+So each call looks up every part of its path. The tree keeps those attributes until the next commit, and
+never keeps a value or a refusal: each of these needs its audit record.
+
 For the daemon's successor, the ledger gets each inode's path and user, and never a value (`readers.py`).
 
 Each user has separate inodes below `secrets/`, one for each path, uid and gid. The kernel compares the mode
@@ -29,7 +32,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.access.core.revision_cache import RevisionCache, clear_revision_caches
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.core.pki.owned import ExportOwner
@@ -54,6 +57,7 @@ log = logging.getLogger(__name__)
 SYSTEM: Final = "sys"
 KEYSPACE: Final = b"s/"
 _WATCHER: Final = -1  # in place of a pid: no process asks, so a refusal is not audited
+_ATTRIBUTES_MAX: Final = 20_000  # cached; two for each name
 _NO_RIGHTS: Final = Acl([])
 ViewFactory = Callable[[areas.ViewContext], EngineView]
 
@@ -103,6 +107,8 @@ class SecretsTree(Tree):
         # By directory above, storage, path and type of a mount.
         self._areas: dict[tuple[str, ...], EngineView] = {}
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.store)
+        # By `AccessCore.period`, and then the inode, or the parent, the name, the uid and the gid.
+        self._attrs: RevisionCache[tuple[object, ...], Attr] = RevisionCache(core.store, _ATTRIBUTES_MAX)
         self._writers = OpenWriters()
         self._system = SystemView(core)
         self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
@@ -233,7 +239,7 @@ class SecretsTree(Tree):
 
     async def _find(self, place: UserPath, pid: int = 0) -> ViewStat:
         if not place.path:
-            return directory(listed=True)
+            return directory(listed=True)._replace(lasts=True)
         try:
             area, who, below = await self._at(place, pid)
         except errors.NotFound:
@@ -262,10 +268,24 @@ class SecretsTree(Tree):
 
     # --- looking ---
 
+    def _cached(self, key: tuple[object, ...]) -> Attr | None:
+        return self._attrs.get(key) if self.core.seal.is_open else None
+
+    def _keep(self, key: tuple[object, ...], revision: int, place: UserPath, found: ViewStat) -> Attr:
+        """Returns the attributes for what was found since `revision`, and caches them if they last."""
+        attr = self._attr(place, found)
+        if found.lasts and self._client is None:  # a client's token can be replaced without a commit
+            self._attrs.keep(key, attr, revision)
+            self._attrs.keep((key[0], attr.ino), attr, revision)
+        return attr
+
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        place = self._child(parent, name, caller)
+        user = caller or self._inodes.item(parent)
+        if attr := self._cached(key := (self.core.period(), parent, name, user.uid, user.gid)):
+            return attr
+        place, revision = self._child(parent, name, caller), self.core.store.revision
         try:
-            return self._attr(place, await self._find(place, _pid(caller)))
+            return self._keep(key, revision, place, await self._find(place, _pid(caller)))
         except errors.Sealed:
             if parent != ROOT_INO or self._inodes.known(place) is None:
                 raise
@@ -284,21 +304,25 @@ class SecretsTree(Tree):
         above = self._inodes.item(ino)
         if not above.path or self._is_above_mounts(above.path) or self._has_only_fields(above.path):
             return await super().lookup_all(ino, names)
+        period, revision = self.core.period(), self.core.store.revision
         area, who, below = await self._at(above)
         places = [self._child(ino, name, None) for name in names]  # first: it refuses invalid names
         await area.prepare(below, [_below("", name) for name in names])
         found: list[Attr | None] = []
         for name, place in zip(names, places, strict=True):
             try:
-                shown = await area.find(who, _below(below, name))
-                found.append(self._attr(place, shown))
+                if not (attr := self._cached(key := (period, ino, name, place.uid, place.gid))):
+                    attr = self._keep(key, revision, place, await area.find(who, _below(below, name)))
+                found.append(attr)
             except (errors.NotFound, errors.NameTooLong):
                 found.append(None)
         return found
 
     async def getattr(self, ino: int) -> Attr:
-        place = self._inodes.item(ino)
-        return self._attr(place, await self._find(place))
+        if attr := self._cached(key := (self.core.period(), ino)):
+            return attr
+        place, revision = self._inodes.item(ino), self.core.store.revision
+        return self._keep(key, revision, place, await self._find(place))
 
     async def prepare_listing(self, ino: int) -> None:
         place = self._inodes.item(ino)
@@ -415,6 +439,7 @@ class SecretsTree(Tree):
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
         await area.make_directory(who, below)
+        self._attrs.clear()  # it needs no commit, and hides a secret of that name
         return await self.lookup_by(parent, name, caller)
 
     async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
@@ -476,8 +501,12 @@ class SecretsTree(Tree):
 
     def forgotten(self, ino: int) -> None:
         self._inodes.forget(ino)
+        self._attrs.clear()
         self._listings.pop(ino, None)
         self.directories.discard(ino)
+
+    def replaced(self) -> None:
+        clear_revision_caches()
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         """Advances the directories' times, which makes the kernel drop its cached listings. Nothing else

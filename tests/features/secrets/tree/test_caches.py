@@ -1,0 +1,135 @@
+"""Warm caches of attributes, routes, identities and rows delay no change, and skip no audit record."""
+
+import stat
+from types import SimpleNamespace
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.access.core.audit.records import NoAudit
+from aspenfs.access.core.revision_cache import RevisionCache
+from tests.features.secrets.tree.user import as_root
+from tests.support.secrets.cores import Secrets
+
+PATH = "secret/app/db"
+
+
+async def warm(root):
+    """Returns a user who has read the secret twice, and that user's inode of it."""
+    await root.mkdir("secret/app")
+    await root.write(PATH, b"one")
+    user = await root.other({"secret/data/app/*": "read"})
+    assert [await user.read(PATH), await user.read(PATH)] == [b"one"] * 2
+    return user, (await user.stat(PATH)).ino
+
+
+async def assert_refused(user, ino, error=(errors.NotFound, errors.AccessDenied)):
+    for call in (
+        lambda: user.stat(PATH),
+        lambda: user.tree.getattr(ino),
+        lambda: user.tree.open(ino, 0, user),
+    ):
+        with pytest.raises(error):
+            await call()
+
+
+@pytest.mark.parametrize(
+    "deleted", ["sys/policies/acl/u{}", "auth/unix/users/u{}", "secret/data/app/db", "sys/mounts/secret"]
+)
+def test_a_change_and_a_revocation_by_another_node_count_at_once(deleted):
+    async def main(root):
+        other = Secrets(root.api.store)
+        for share in root.api.shares[:2]:
+            await other("update", "sys/unseal", {"key": share})
+        user, ino = await warm(root)
+        await other("update", "secret/data/app/db", {"data": {"a": "longer"}})
+        assert (await user.tree.getattr(ino)).size == len(content := await user.read(PATH))
+        assert b"longer" in content
+        await other("delete", deleted.format(user.uid))
+        await assert_refused(user, ino)
+
+    as_root(main)
+
+
+def test_a_version_expires_without_a_commit():
+    async def main(root):
+        await root.api("update", "secret/config", {"delete_version_after": "1s"})
+        user, ino = await warm(root)
+        root.api.clock.set_wall_ahead_ms(1000)
+        await assert_refused(user, ino)
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("by_request", [True, False])
+def test_a_seal_counts_without_a_commit(by_request):
+    async def main(root):
+        core, (user, ino) = root.api.core, await warm(root)
+        await (core.close() if by_request else core.seal.keys.end())
+        await assert_refused(user, ino, errors.Sealed)
+        if by_request:  # engines have private keys
+            assert core._targets._known == core._current._known == {}
+
+    as_root(main)
+
+
+def test_leaving_a_group_of_the_host_counts_within_five_seconds():
+    async def main(root):
+        api, (reader, _) = root.api, await warm(root)
+        user = await root.other({"other": "read"})
+        account = SimpleNamespace(uid=user.uid, name="ann", groups=["ops"])
+        api.core.opened().people._accounts = lambda _: account
+        group = await api("update", "identity/group", {"type": "external", "policies": [f"u{reader.uid}"]})
+        unix = (await api("read", "sys/auth")).data["unix/"]["accessor"]
+        alias = {"name": "ops", "canonical_id": group.data["id"], "mount_accessor": unix}
+        await api("update", "identity/group-alias", alias)
+        api.clock.advance_ms(4000)
+        assert await user.read(PATH) == b"one"
+        await user.tree.getattr(ino := (await user.stat(PATH)).ino)
+        account.groups = []
+        api.clock.advance_ms(4000)
+        await user.stat("secret")  # must not prolong what is cached
+        api.clock.advance_ms(1000)
+        await assert_refused(user, ino)
+
+    as_root(main)
+
+
+def test_each_open_is_audited_and_no_user_gets_anothers_attributes():
+    async def main(root):
+        stranger = await root.other({"other": "read"})
+        (user, _), records = await warm(root), []
+        root.api.core.audit = audit = NoAudit()
+        audit.write = records.append
+        for user.pid in (7, 7, 8):
+            await user.read(PATH)
+        assert [(one.uid, one.pid, one.result) for one in records] == [(user.uid, n, "ok") for n in (7, 7, 8)]
+        with pytest.raises(errors.NotFound):
+            await user.tree.lookup_by((await user.stat("secret/app")).ino, b"db", stranger)
+
+    as_root(main)
+
+
+def test_a_forgotten_inode_and_a_removed_empty_directory_are_not_served():
+    async def main(root):
+        user, ino = await warm(root)
+        user.tree.forgotten(ino)
+        assert await user.read(PATH) == b"one"
+        await root.mkdir("secret/empty")
+        assert stat.S_ISDIR((await root.stat("secret/empty")).mode)
+        await root.rmdir("secret/empty")
+        with pytest.raises(errors.NotFound):
+            await root.stat("secret/empty")
+
+    as_root(main)
+
+
+def test_a_repaired_state_empties_the_caches_though_its_revision_is_the_same():
+    async def main(root):
+        cache = RevisionCache(root.api.store)
+        assert cache.get("row") is None
+        assert cache.keep("row", "bad", root.api.store.revision) == cache.get("row")
+        root.tree.replaced()
+        assert cache.get("row") is None
+
+    as_root(main)
