@@ -31,12 +31,12 @@ class ServingClock(SystemClock):
         self._ticks_left, self._stops_at_s, self._lost_s = 0, 0.0, 0.0
 
     def monotonic_ns(self) -> int:
-        now_s = trio.current_time()
         if not self._ticks_left:
-            self._stops_at_s = now_s + _LATE_S
+            self._now_s = trio.lowlevel.current_clock().current_time
+            self._stops_at_s = self._now_s() + _LATE_S
             self._tasks.spawn(self._tick)
         self._ticks_left = _TICKS
-        return int((min(now_s, self._stops_at_s) - self._lost_s) * 1e9)
+        return int((min(self._now_s(), self._stops_at_s) - self._lost_s) * 1e9)
 
     async def _tick(self) -> None:
         served_at_s = trio.current_time()

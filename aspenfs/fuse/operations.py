@@ -19,9 +19,11 @@ import trio
 from aspenfs import errors
 from aspenfs.fuse import tap
 from aspenfs.fuse.listing_ages import ListingAges
+from aspenfs.fuse.prepared_reads import PreparedReads
 from aspenfs.fuse.slots import SYNCING
 from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.fuse.waiting import abandoned, hold, own_abandoned
+from aspenfs.vfs.acl import ACCESS, DEFAULT
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -126,6 +128,7 @@ class Operations(pyfuse3.Operations):
         self.directories_without_open = directories_without_open
         self.fs, self.show = filesystem, overrides
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
+        self._reads = PreparedReads(filesystem, is_plain=self.plain)
         timeouts = filesystem.coherence.timeouts
         self.listed = ListingAges(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
         self.endless = StreamingFiles(filesystem.inodes.table("polled"))
@@ -302,6 +305,8 @@ class Operations(pyfuse3.Operations):
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         request = tap.unique()
         fh, target, keep = await self.fs.open(inode, flags, _numbered(ctx) if flags & os.O_TRUNC else ctx)
+        if isinstance(target, ValueHandle) and not flags & (os.O_ACCMODE | os.O_TRUNC):
+            await self._reads.prepare(target)
         reads = flags & os.O_ACCMODE == os.O_RDONLY and not self.fs.may_have_locks(inode)
         if target.endless:
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_NONSEEKABLE | FOPEN_STREAM)
@@ -494,7 +499,14 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
-        return await self.fs.getxattr(inode, name)
+        try:
+            return await self.fs.getxattr(inode, name)
+        except errors.NoAttribute:
+            # After ENODATA, `ls -l` asks again for each entry. So say which attributes cannot be set at all.
+            is_acl = name in (ACCESS, DEFAULT) and not self.enable_acl
+            if is_acl or (name == b"security.selinux" and self.fs.inodes.locate(inode)[0].has_values):
+                raise errors.NotSupported(name) from None
+            raise
 
     @errors_to_errno
     async def listxattr(self, inode: int, ctx: Any) -> Sequence[bytes]:

@@ -13,6 +13,7 @@
 #include <errno.h>
 #include <fuse_lowlevel.h>
 #include <linux/fuse.h>
+#include <poll.h>
 #include <pthread.h>
 #include <signal.h>
 #include <string.h>
@@ -68,7 +69,7 @@ static struct shared {
     unsigned char is_repeated[SLOTS];
 } *shared;
 static volatile struct ledger { /* its first words: vfs/ledger.py */
-    uint64_t end, replied, replying, request;
+    uint64_t end, replied, replying, request, read_handle, read_request;
 } *ledger;
 
 int tap_is_deaf, tap_is_mute; /* during a handover: no request is read; no reply is sent */
@@ -261,13 +262,82 @@ int tap_invalidate(int fd, const uint64_t *inodes, int count)
     return (int)run_errand((struct errand){.fd = fd, .inodes = inodes, .count = count});
 }
 
+static ssize_t read_request(int fd, void *request, size_t size)
+{
+    uncopied = NULL;
+    return shared ? read_through_slot(fd, request, size) : read(fd, request, size);
+}
+
+/* --- replies that were prepared at an OPEN: see prepared_reads.py --- */
+
+enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, NEXT_REQUEST_NS = 200000 };
+
+struct prepared {
+    uint64_t handle, inode, size; /* handle 0: nothing is prepared */
+    struct fuse_attr_out attr;    /* mode 0: this is not */
+} tap_prepared;
+char *tap_prepared_value;
+void (*tap_report)(int given, uint64_t read_request);
+
+int tap_send(int fd, uint64_t unique, int error, void *payload, uint32_t size);
+
+/* Answers a request if its reply is prepared and not `given` yet. Returns the reply's bit, or 0. */
+static int give(int fd, const struct fuse_in_header *header, struct prepared *file, int given)
+{
+    const struct fuse_read_in *in = (const void *)(header + 1);
+    if (header->nodeid != file->inode || header->gid == ECHO_GID)
+        return 0;
+    if (header->opcode == FUSE_GETATTR && file->attr.attr.mode && !given) {
+        tap_send(fd, header->unique, 0, &file->attr, sizeof file->attr);
+        return GAVE_ATTR;
+    }
+    /* A READ without an owner is for the kernel's pages. */
+    if (header->opcode != FUSE_READ || in->fh != file->handle || !(in->read_flags & FUSE_READ_LOCKOWNER))
+        return 0;
+    if (!(given & GAVE_VALUE) && !in->offset && in->size >= file->size) {
+        if (ledger) {
+            ledger->read_request = header->unique;
+            ledger->read_handle = file->handle;
+        }
+        tap_send(fd, header->unique, 0, tap_prepared_value, file->size);
+        return GAVE_VALUE;
+    }
+    if ((given & (GAVE_VALUE | GAVE_END)) == GAVE_VALUE && in->offset == file->size) {
+        tap_send(fd, header->unique, 0, NULL, 0);
+        return GAVE_END;
+    }
+    return 0;
+}
+
+/* Gives the prepared replies, until a pause or another request. Returns that request like read(2). */
+static ssize_t read_past_prepared(int fd, struct fuse_in_header *request, size_t size)
+{
+    struct prepared file = tap_prepared;
+    uint64_t unique = 0;
+    int given = 0, bit;
+    ssize_t got;
+    tap_prepared.handle = 0;
+    do {
+        ppoll(&(struct pollfd){fd, POLLIN, 0}, 1, &(struct timespec){0, NEXT_REQUEST_NS}, NULL);
+        got = read_request(fd, request, size);
+        given |= bit = got > 0 ? give(fd, request, &file, given) : 0;
+        if (bit == GAVE_VALUE)
+            unique = request->unique;
+    } while (bit);
+    int error = errno;
+    if (got > 0 && request->opcode == FUSE_RELEASE && ((struct fuse_release_in *)(request + 1))->fh == file.handle)
+        given = 0; /* its progress no longer matters */
+    tap_report(given, unique);
+    errno = error;
+    return got;
+}
+
 /* --- libfuse's input and output --- */
 
 static ssize_t tap_read(int fd, void *request, size_t size, void *userdata)
 {
     (void)userdata;
-    uncopied = NULL;
-    ssize_t got = shared ? read_through_slot(fd, request, size) : read(fd, request, size);
+    ssize_t got = tap_prepared.handle ? read_past_prepared(fd, request, size) : read_request(fd, request, size);
     const struct fuse_in_header *header = request;
     /* EINTR makes libfuse return to its caller, which calls again. EAGAIN, which a non-blocking descriptor gives
      * when a fatal signal has withdrawn the request since poll(2), would end the session. */

@@ -83,6 +83,7 @@ _taker: Any = None  # the library keeps its address
 def reset() -> None:
     """Forgets the previous session's descriptor. Call it before `pyfuse3.init`."""
     _fd.value = -1
+    ctypes.memset(prepared, 0, PREPARED.size)
 
 
 def check() -> None:
@@ -170,6 +171,15 @@ def send(descriptor: int, unique: int, code: int, payload: bytes = b"") -> None:
     """Sends a reply with the negated errno `code`, or for `unique` 0 a notification. Raises OSError."""
     if failure := _library.tap_send(descriptor, unique, code, payload, len(payload)):
         raise OSError(failure, os.strerror(failure))
+
+
+# --- prepared replies: see prepared_reads.py ---
+
+PREPARED: Final = struct.Struct("=QQQ QI4x QQQ qqq III IIIIII4x")  # struct prepared, with fuse_attr_out
+Report: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_uint64)
+prepared: Final = (ctypes.c_ubyte * PREPARED.size).in_dll(_library, "tap_prepared")
+prepared_value: Final = ctypes.c_char_p.in_dll(_library, "tap_prepared_value")
+report: Final = ctypes.c_void_p.in_dll(_library, "tap_report")
 
 
 # --- slots: see slots.py ---

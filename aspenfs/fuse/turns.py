@@ -33,11 +33,10 @@ class _Done:
 
     __slots__ = ()
 
-    def __await__(self) -> Generator[Any, Any, None]:
-        return _NO_STEPS
+    __await__ = _NO_STEPS.__iter__  # a bound built-in, which needs no Python frame
 
 
-DONE: Final = _Done()
+DONE: Final = cast("Awaitable[None]", _Done())
 
 
 class _Worker:
@@ -72,6 +71,7 @@ class WorkerTurns:
         self.direct = False
         self.cause: str | None = None  # why not `direct`
         self._fd = -1
+        self._skips_wait = self._has_skipped = False  # see `read_next_at_once`
         self.hand_overs = self.visits = self.dozes = 0
 
     async def open(self, nursery: trio.Nursery) -> None:
@@ -179,14 +179,25 @@ class WorkerTurns:
 
         await trio.lowlevel.wait_task_rescheduled(abort)
 
-    def release(self) -> Awaitable[None]:
+    def release(self, *_: object) -> Awaitable[None]:
         # Wakes nobody: whoever read a request goes on to serve it, and most handlers never suspend.
         self._serving = self._holder is self._running
         return DONE
 
     # --- waiting ---
 
+    def read_next_at_once(self) -> bool:
+        """Lets the device be read right after the current handler, before anything else runs. Returns False
+        if the handler has suspended, or if its own request was read that way, since trio needs its turn.
+        """
+        if self._serving and self._holder is self._running and not (self._has_skipped or self._closing):
+            self._skips_wait = self._fd >= 0  # else inherited requests come first
+        return self._skips_wait
+
     def wait_readable(self, fd: int) -> Awaitable[None]:
+        self._has_skipped, self._skips_wait = self._skips_wait, False
+        if self._has_skipped:
+            return DONE
         if self._fd != fd:
             self._adopt(fd)
         waiter = self._waiter
@@ -255,15 +266,10 @@ class WorkerTurns:
 class ReadLock:
     """Replaces the `trio.Lock` under which pyfuse3 reads requests, and forwards to `WorkerTurns`."""
 
+    __slots__ = ("__aenter__", "__aexit__")  # `async with` finds slots too, which saves two calls a request
+
     def __init__(self, session: WorkerTurns) -> None:
-        self._acquire = session.acquire
-        self._release = session.release
-
-    def __aenter__(self) -> Awaitable[None]:
-        return self._acquire()
-
-    def __aexit__(self, *_: object) -> Awaitable[None]:
-        return self._release()
+        self.__aenter__, self.__aexit__ = session.acquire, session.release
 
 
 class SessionNursery:

@@ -708,6 +708,8 @@ class FileSystem:
                 records[fh] = inode, direct_io, None
         if self.values is not None:
             self.values.drop_unused_records()
+        if self._ledger is not None and (value := self._value(self._ledger.prepared_read[0])):
+            value.note_whole_read(self._ledger.prepared_read[1])
         if is_behind:
             self.inodes.doubtful.update(one.inode for one in self.handles.values() if one.tree.shows_store)
         self.paths.take_over()

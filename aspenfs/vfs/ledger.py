@@ -4,7 +4,7 @@ It is a log in memory that outlives the daemon (docs/dev/design/takeover.md). It
 counts, and named *tables*: dictionaries that log each change, and that a successor finds as they were left.
 Record a change before the reply that depends on it. Never record a secret.
 
-The memory has four words, and then two halves. One half has the log, a sequence of msgpack arrays. When the
+The memory has six words, and then two halves. One half has the log, a sequence of msgpack arrays. When the
 log has grown, its content is written to the other half, and a single store to the word END switches over.
 """
 
@@ -20,9 +20,9 @@ WORDS_BYTES: Final = 1 << 16  # a multiple of every page size
 GROWTH_BYTES_MIN: Final = 1 << 18  # between two compactions
 _WARM_BYTES: Final = 1 << 20  # of each half stay in memory, which saves page faults
 
-# The words. `fuse/tap.c` writes the last three: the log's end at the last reply that was sent, and at the one
-# that is being sent, and the request which that one answers.
-_END, _REPLIED, _REPLYING, _REQUEST = range(4)
+# The words. `fuse/tap.c` writes all but the first: the log's end at the last reply that was sent, and at the
+# one that is being sent, and the request which that one answers; then those of `prepared_read`.
+_END, _REPLIED, _REPLYING, _REQUEST, _READ_HANDLE, _READ_REQUEST = range(6)
 _LOOKUP, _FORGET, _PUT, _DELETE, _ALL_COUNTS, _ALL_ITEMS = range(6)
 _put, _pop = dict.__setitem__, dict.pop
 
@@ -99,7 +99,7 @@ class Ledger:
         gives a part of the memory back to the system.
         """
         self._memory, self._discard = memory, discard
-        self._words = memory[: 8 * 4].cast("Q")
+        self._words = memory[: 8 * 6].cast("Q")
         self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
         self._end, self._limit = self._words[_END] or WORDS_BYTES, 0
@@ -117,6 +117,11 @@ class Ledger:
         elif decode is not None:
             dict.update(table, {key: decode(value) for key, value in table.items()})
         return table
+
+    @property
+    def prepared_read(self) -> tuple[int, int]:
+        """The handle and the request of the last READ that the tap has answered with a whole value."""
+        return self._words[_READ_HANDLE], self._words[_READ_REQUEST]
 
     def looked_up(self, inode: int) -> None:
         self._append((_LOOKUP, inode))

@@ -50,6 +50,10 @@ class ValueFile(OpenFile):
         """Returns the value that this open file reads. For a `KeyFile` that is the newest one."""
         raise NotImplementedError
 
+    def is_unchanged(self) -> bool:
+        """Whether `load` has certainly had one result ever since this object was made."""
+        return False
+
     async def check_write(self) -> None:
         """Raises the error that storing would give now, as far as that is known without the content."""
 

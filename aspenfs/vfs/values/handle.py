@@ -26,6 +26,7 @@ class ValueHandle(OpenFile):
     reader: Reader | None = None
     needs_quiet = False  # no invalidation may come during its claim (`KernelView.show`)
     lock_owner: int | None = None
+    is_opened_here = False  # by this daemon; an inherited reader may be older than its target
     has_jumped = False  # it reads at random, as a database does, and so must see each edit
 
     def __init__(
@@ -98,8 +99,7 @@ class ValueHandle(OpenFile):
         if not self.is_key and reader.content is None:
             data = await self.target.read(offset, size)
         else:
-            goes_on = 0 < offset == reader.position < reader.size and not (reader.is_loose or self.writes)
-            if self.is_key and (self.has_jumped or not goes_on):
+            if self.is_key and not self._goes_on(reader, offset):
                 reader = await self._choose_value(reader, offset, request)
             if reader.content is None and offset < reader.size:
                 raise errors.Lost(
@@ -111,6 +111,29 @@ class ValueHandle(OpenFile):
             if reader.is_finished:
                 self.end_claim()
         return data
+
+    def undisputed_value(self) -> bytes | None:
+        """Returns the value of a new reader, if it is the stored one and the kernel has its size."""
+        view = self.view
+        if self.reader is None or self.needs_quiet or len(view.handles) > 1 or view.queue:
+            return None
+        return self.reader.content if not self.is_key or self.target.is_unchanged() else None
+
+    def note_whole_read(self, request: int, *, has_met_end: bool = False) -> None:
+        """Records that a first read was answered with `undisputed_value`, unless that is known already."""
+        if (reader := self.reader) is not None and reader.start < 0:
+            reader.advance(0, reader.size, request)
+            reader.has_met_end = has_met_end
+            self.record()
+            self.end_claim()
+
+    def _goes_on(self, reader: Reader, offset: int) -> bool:
+        """Whether a read continues in the reader's value, without a look at the newest."""
+        if offset != reader.position or reader.is_loose or self.writes or self.has_jumped:
+            return False
+        if 0 < offset < reader.size:
+            return True
+        return self.is_opened_here and len(self.view.handles) == 1 and self.target.is_unchanged()
 
     async def _choose_value(self, reader: Reader, offset: int, request: int) -> Reader:
         view, jumps = self.view, offset != reader.position

@@ -89,6 +89,8 @@ class KernelView(Generic[H]):
 
     def claimed_ns(self, counts: Callable[[H], object]) -> int:
         """Returns for how long the open files that count will claim the inode at most."""
+        if not any(map(counts, self.handles)):
+            return 0
         now_ns = self._host.clock.monotonic_ns()
         return max(
             (

@@ -1,5 +1,6 @@
 """What all open values of a mount share: the ledger's tables, the kernel's sizes, and a bound on memory."""
 
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol
 
 from aspenfs import errors
@@ -14,6 +15,7 @@ USER_BYTES_MAX: Final = 256 * MIB  # of the large values and drafts that one use
 SMALL_BYTES: Final = 16 * KIB  # only the limit of open files bounds these
 _SIZES_MAX: Final = 1 << 16  # inodes; the next open of a forgotten one only costs more
 _CERTAIN_NS: Final = 10**9
+_TIMER_DELAY_S: Final = 0.05
 
 
 class OpenValue(Protocol):
@@ -52,7 +54,9 @@ class KernelSizes:
             self._sizes.clear()
         if known is None or known[0] != size:
             known = self._sizes[inode] = size, self._clock.monotonic_ns() + _CERTAIN_NS if known else 0
-        return not known[1] or known[1] < self._clock.monotonic_ns()
+        elif known[1] and known[1] < self._clock.monotonic_ns():
+            known = self._sizes[inode] = size, 0
+        return not known[1]
 
     def doubt(self, inode: int, size: int) -> None:
         """Records the size that the kernel should have, and may not have yet."""
@@ -72,6 +76,24 @@ class Shared:
         self.records: dict[int, Any] = inodes.table("values.handles")  # see `ValueHandle.record`
         self.drafts: dict[tuple[int, int], Any] = inodes.table("values.drafts")  # see `KeyDraft`
         self.large: dict[int, set[OpenValue]] = {}  # by uid
+        self.new_timers: dict[OpenValue, Callable[[], Awaitable[None]]] = {}
+        self._is_starting = False
+
+    def start_timer(self, handle: OpenValue, timer: Callable[[], Awaitable[None]]) -> None:
+        """Runs a draft's timer after a moment, unless it is removed from `new_timers` by then. Most drafts
+        are stored sooner, and so need no task.
+        """
+        self.new_timers[handle] = timer
+        if not self._is_starting:
+            self._is_starting = True
+            self.host.tasks.spawn(self._start_timers)
+
+    async def _start_timers(self) -> None:
+        tasks = self.host.tasks
+        await tasks.wait(tasks.event(), _TIMER_DELAY_S)
+        self._is_starting = False
+        while self.new_timers:
+            tasks.spawn(self.new_timers.popitem()[1])
 
     async def check_store(self) -> None:
         """Raises NoQuorum or NoSpace if this member could not store a value now."""

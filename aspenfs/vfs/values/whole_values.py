@@ -56,7 +56,7 @@ class WholeValues:
             value = Value(b"") if flags & os.O_ACCMODE else await target.load()
             is_first = inode not in self.views
             handle = self._new_handle(inode, target, flags, caller.pid, caller.uid, now_ns)
-            view = handle.view
+            view, handle.is_opened_here = handle.view, True
             try:
                 if (
                     is_first

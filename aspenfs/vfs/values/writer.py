@@ -59,6 +59,7 @@ class WriterHandle(ValueHandle):
     _is_editor = False  # it began with an edit, as for a database's journal, whose truncation is a commit
     _error: errors.AspenError | None = None
     _timer: Signal | None = None
+    _state_before: Any = None
 
     @cached_property
     def _draft(self) -> Draft:
@@ -74,21 +75,19 @@ class WriterHandle(ValueHandle):
         size = self._draft.draft_size
         return super().size if size is None else size
 
-    @asynccontextmanager
-    async def _alone(self) -> AsyncIterator[None]:
-        """Keeps other calls and the timer from the draft, and then records the state."""
+    async def __aenter__(self) -> None:
+        """Keeps other calls and the timer from the draft. Leaving the block records the state."""
         while self.is_busy:
             await self.view.wait_changed()
-        self.is_busy, before = True, self._describe_writer()
-        try:
-            yield
-        finally:
-            self.is_busy = False
-            if self.is_written and self.draft_size is None:  # its tree has stored or refused it
-                self._end_draft()
-            if self._describe_writer() != before and self.handle in self.shared.records:
-                self.record()
-            self.view.changed()
+        self.is_busy, self._state_before = True, self._describe_writer()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.is_busy = False
+        if self.is_written and self.draft_size is None:  # its tree has stored or refused it
+            self._end_draft()
+        if self._describe_writer() != self._state_before and self.handle in self.shared.records:
+            self.record()
+        self.view.changed()
 
     # --- takeover ---
 
@@ -151,7 +150,7 @@ class WriterHandle(ValueHandle):
         thread, request = caller.pid, request_of(caller)
         if not size and self.view.may_have_unlocked_draft:
             await self.view.notice_lock(thread)
-        async with self._alone():
+        async with self:
             if size and self._error is not None:
                 raise self._error.with_traceback(None)
             if (size or self._is_editor) and self.is_key and self.draft_size is None:
@@ -173,7 +172,7 @@ class WriterHandle(ValueHandle):
     ) -> int:
         target, request, appends = self.target, self.request, self.appends and not mapped
         thread = 0 if mapped else self.writing_thread
-        async with self._alone():
+        async with self:
             if self._error is not None:
                 raise self._error.with_traceback(None)
             begins, self.may_begin = self.may_begin and not (offset or appends or mapped), False
@@ -237,7 +236,7 @@ class WriterHandle(ValueHandle):
         self.claim_ends_ns = host.clock.monotonic_ns() + (2 * WAIT_NS_MAX if self.is_key else CLAIM_NS)
         if self.is_key and self._timer is None:
             self._timer = host.tasks.event()
-            host.tasks.spawn(partial(self._store_later, self._timer))
+            self.shared.start_timer(self, partial(self._store_later, self._timer))
 
     # --- storing ---
 
@@ -253,7 +252,7 @@ class WriterHandle(ValueHandle):
 
     async def store(self) -> None:
         """Stores the draft, if there is one. Later writes to a key are edits in place."""
-        async with self._alone():
+        async with self:
             await self._store()
 
     async def store_quietly(self) -> None:
@@ -300,6 +299,7 @@ class WriterHandle(ValueHandle):
         self.is_written = self.is_reused = False
         self._ended_count += 1
         if self._timer is not None:
+            self.shared.new_timers.pop(self, None)
             self._timer.set()
             self._timer = None
         self.loosen()
@@ -307,7 +307,7 @@ class WriterHandle(ValueHandle):
 
     async def flush(self, thread: int = 0) -> None:
         self.end_truncation()
-        async with self._alone():
+        async with self:
             if self._error is not None or (self.draft_size is not None and await self._is_last_close(thread)):
                 if not self.is_written:
                     await self._wait_for_written()
@@ -361,7 +361,7 @@ class WriterHandle(ValueHandle):
         return not is_held
 
     async def sync(self, data_only: bool) -> None:
-        async with self._alone():
+        async with self:
             self._is_killed, has_draft = False, self.draft_size is not None
             if self._error is not None:
                 self.shared.failures.inodes.pop(self.view.inode, None)

@@ -123,6 +123,7 @@ class KVFile(KeyFile):
 
     def __init__(self, space: KeySpace, inode: FileInode, flags: int, mount: Mount) -> None:
         self.space, self.inode, self.flags, self.mount = space, inode, flags & ~O_DRAFT, mount
+        self._opened_at = space.store.revision, space.changes
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, space.store.alone)
         self.times_lost = space.locks.times_lost if space.locks is not None else 0
@@ -146,6 +147,10 @@ class KVFile(KeyFile):
     async def load(self) -> Value:
         record = self.space.content(self.inode)
         return Value(record.value, is_edited(record), origin_of(record))
+
+    def is_unchanged(self) -> bool:
+        space = self.space  # an unlinked file changes without a commit
+        return self._opened_at == (space.store.revision, space.changes) and self.inode.key is not None
 
     async def replace(self, content: bytes, unless_since_ns: int | None) -> None:
         space, edits = self.space, (cut(0), append(content))

@@ -3,6 +3,7 @@
 The file `fault` beside the state directory has the words WHERE HOW [TIMES]. WHERE is a method of
 `Operations`, or `start`. HOW is `before` or `after` (SIGKILL before the method, or between it and its reply),
 `bug` (an exception outside the handler), `wait` (no reply) or `hang`. Each time counts TIMES down.
+WHERE can also be `whole_read`: after the tap has given a prepared value, and before Python learns of it.
 """
 
 import os
@@ -35,6 +36,7 @@ def _patch() -> None:
 
     from aspenfs.daemon import node
     from aspenfs.fuse.operations import Operations
+    from aspenfs.vfs.values.handle import ValueHandle
 
     def wrap(name: str) -> None:
         method = getattr(Operations, name)
@@ -56,6 +58,14 @@ def _patch() -> None:
 
     for name in ("create", "forget", "getxattr", "lookup", "mkdir", "open", "release", "rename", "write"):
         wrap(name)
+    note_whole_read = ValueHandle.note_whole_read
+
+    def faulty_note(*arguments, **named):
+        if how := _fault("whole_read"):
+            _fail(how)
+        note_whole_read(*arguments, **named)
+
+    ValueHandle.note_whole_read = faulty_note
     run = node.Node.run
 
     async def faulty_run(*arguments):
