@@ -22,7 +22,7 @@ from aspenfs.cli.setup.command import finish_join, mount_existing, print_notes
 from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import contacts, tickets
 from aspenfs.cluster.peers import settings as peer_settings
-from aspenfs.cluster.peers.join import JoinResult
+from aspenfs.cluster.peers.join import BootstrapPeer, JoinResult
 from aspenfs.cluster.peers.join import join as ask_to_join
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.console.options import GlobalOptions, json_option
@@ -95,8 +95,7 @@ def join(
             joined = _become_member(wanted, admission, learner, reporter)
             role = _wait_until_caught_up(wanted, joined, learner, reporter)
         with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
-            for cause in log_in_after_join(client, _status(wanted) or {}):
-                click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
+            _log_in_to_store(client, _status(wanted) or {})
         result, notes = (
             finish_join(settings, node, admission.encode(), not no_unit) if admission.sets_up else ({}, {})
         )
@@ -145,7 +144,11 @@ def _resume_setup(
     found = identity.read(directory.path)
     if found is None or found.cluster_id != ticket.cluster_id:
         return False
-    mount_existing(directory, found.name, mountpoint, node, has_unit)
+    with ProgressReporter(quiet=as_json) as reporter:
+        reporter.say("mounting; `aspen status` shows what it waits for")
+        mount_existing(directory, found.name, mountpoint, node, has_unit)
+    with ControlClient(str(directory.control_socket), timeout_s=settings.timeout_s) as client:
+        _log_in_to_store(client, client.call("status").result)
     result, notes = finish_join(settings, node, ticket.encode(), has_unit)
     if as_json:
         print_json({**result, "node": found.node_id})
@@ -153,6 +156,11 @@ def _resume_setup(
         click.echo(f"{found.name} is mounted at {result['mountpoint']}; this host had joined already")
         print_notes(notes)
     return True
+
+
+def _log_in_to_store(client: ControlClient, status: Mapping[str, Any]) -> None:
+    for cause in log_in_after_join(client, status):
+        click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
 
 
 def _from_stdin() -> JoinTicket:
@@ -180,8 +188,6 @@ def _become_member(
     reporter.say(f"asking {ticket.cluster_name} to let this host in")
     with StateDirectorySetup(wanted.directory) as making:
         joined = trio.run(_request_admission, wanted, ticket, learner)
-        peer_settings.write(wanted.directory.path, wanted.settings)
-        contacts.write(wanted.directory.path, joined.members)
         making.keep()  # admitted: a rollback would leave the cluster with a member that never responds
         making.hand_over()
         reporter.say(f"admitted as node {joined.identity.node_id}; mounting")
@@ -199,6 +205,11 @@ def _become_member(
 
 async def _request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool) -> JoinResult:
     """Requests admission, retrying transient errors for _ASK_S. The cluster recognizes a repeated request."""
+
+    def save(members: dict[int, BootstrapPeer]) -> None:
+        peer_settings.write(wanted.directory.path, wanted.settings)
+        contacts.write(wanted.directory.path, members)
+
     end = trio.current_time() + _ASK_S
     while True:
         try:
@@ -210,6 +221,7 @@ async def _request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool
                 SystemClock(),
                 SystemEntropy(),
                 promote=not learner,
+                save=save,
             )
         except _TRANSIENT:
             if trio.current_time() > end:

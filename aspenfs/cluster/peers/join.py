@@ -79,12 +79,13 @@ async def join(
     entropy: Entropy,
     *,
     promote: bool = True,
+    save: Callable[[dict[int, BootstrapPeer]], None] = lambda members: None,
 ) -> JoinResult:
     """Joins the ticket's cluster as a learner. With `promote` it becomes a voter once it has caught up.
 
     The caller holds the directory's lock. Raises AlreadyExists if the directory belongs to a node;
     TicketExpired, TicketUsed, TicketUnknown, ForeignCluster; or PeerUnreachable with the failure of each
-    address.
+    address. `save` writes all else that the node needs to start, before the directory counts as a node.
     """
     check_node_name(name)
     addresses.parse_all(own_addresses)
@@ -101,7 +102,7 @@ async def join(
     )
     admitted, bundle = await _try_addresses(ticket, wish, clock)
     return await trio.to_thread.run_sync(
-        _install_identity, directory, ticket, admitted, log_id, bundle, clock
+        _install_identity, directory, ticket, admitted, log_id, bundle, clock, save
     )
 
 
@@ -219,6 +220,7 @@ def _install_identity(
     log_id: bytes,
     bundle: Sequence[x509.Certificate],
     clock: Clock,
+    save: Callable[[dict[int, BootstrapPeer]], None],
 ) -> JoinResult:
     (certificate,) = ca.load_certificates([admitted.certificate])
     ca.check_time(certificate, clock.time_ns(), _HERE)  # the leader's clock may be years behind
@@ -226,6 +228,7 @@ def _install_identity(
         raise ProtocolError("the certificate that came is not for this node")
     credentials.install(directory, certificate, bundle)
     here = NodeIdentity(ticket.cluster_id, admitted.cluster_name, admitted.node)
-    identity.write(directory, here)
     members = {node: BootstrapPeer(places, mark) for node, places, mark in admitted.members}
+    save(members)
+    identity.write(directory, here)
     return JoinResult(here, members)

@@ -87,7 +87,7 @@ def test_setup_and_join_go_on_after_a_kill_at_each_file(hosts):
 
     a, b = hosts
     killed(a, "cluster.json peer.json setup.json keys.txt backup-recipients unseal.key", "setup", "demo")
-    killed(b, "cluster.json peer.json unseal.key backup-recipients", "join", hosts.ticket("--setup"))
+    killed(b, "contacts.json cluster.json unseal.key backup-recipients", "join", hosts.ticket("--setup"))
     b.kill()
     b.start().aspen("secrets", "status")
     assert_shares_unseal(b, (a.base / "demo-keys.txt").read_text())
