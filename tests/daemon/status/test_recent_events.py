@@ -106,3 +106,12 @@ def test_a_node_that_was_alone_joins_when_it_gets_an_address():
     cluster.status["members"][0]["addresses"] = ["192.0.2.1:7000"]
     assert cluster.told() == ["a joined as a voter"]
     assert cluster.told() == []
+
+
+def test_a_reader_gets_what_a_poll_has_skipped() -> None:
+    cluster = Cluster()
+    cluster.events._look()
+    cluster.status["feature_level"] = 2
+    cluster.events._look()
+    assert not cluster.events.kept
+    assert [event["text"] for event in cluster.events.for_status()] == ["feature level 2 is in force"]
