@@ -128,6 +128,8 @@ def run(arguments: argparse.Namespace) -> None:
     node, rows = new_cluster(1).start()[1], {}
     for tree in arguments.only:
         for command in TREES[tree](node, lambda count: range(max(1, round(count * arguments.scale)))):
-            rows[command.replace(AS_USER, "with many rules:").rpartition("| ")[2]] = measure(node, command)
+            name = command.replace(AS_USER, "with many rules:").rpartition("| ")[2]
+            rows[name] = measure(node, command)
+            print(f"{name}: {rows[name]['stall ms']:.0f} ms", file=sys.stderr)
     report(arguments, "command", rows)
     print(*(line for line in node.new_log().splitlines() if "slow step" in line), sep="\n")

@@ -20,6 +20,7 @@ from aspenfs.access.core.listing import names_below
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.access.core.seal.keyring import SALT_BYTES, Derivation, RowKeys
 from aspenfs.seams import Entropy
+from aspenfs.state_machine.state import size_of
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -41,6 +42,7 @@ OVERHEAD_BYTES: Final = HEADER_BYTES + 16
 VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX - OVERHEAD_BYTES
 _FORMAT: Final = 1
 _NONCE: Final = bytes(12)
+_LARGE_BYTES: Final = 32 * 1024
 _PAGE: Final = 256  # names read at a time
 
 GuardedChanges = tuple[Mapping[str, bytes | None], Mapping[str, int]]  # the arguments of a commit
@@ -106,6 +108,8 @@ class SealedStorage:
     chosen at init and kept by a restored backup).
     """
 
+    _has_large_rows = False  # `stat` then loads no values, which is slower for small ones
+
     def __init__(self, store: Store, keys: RowKeys, entropy: Entropy, realm: bytes, mount: bytes) -> None:
         self._store, self._keys, self._entropy = store, keys, entropy
         self._prefix = ENTRIES + mount
@@ -146,8 +150,14 @@ class SealedStorage:
     def stat(self, path: str) -> StorageStat | None:
         self._check_open()
         if (known := self._stats.get(path)) is None:
-            row = self._store.get(self._key(path))
-            found = None if row is None else StorageStat(row.mod_revision, len(row.value) - OVERHEAD_BYTES)
+            key, found = self._key(path), None
+            if self._has_large_rows:
+                row = next(self._store.heads(key, key + b"\0"), (key, None))[1]
+            else:
+                row = self._store.get(key)
+            if row is not None:
+                found = StorageStat(row.mod_revision, size_of(row.value) - OVERHEAD_BYTES)
+                self._has_large_rows |= found.size > _LARGE_BYTES
             known = self._stats.keep(path, (found,), self._store.revision)
         return known[0]
 

@@ -37,6 +37,7 @@ from aspenfs.vfs.tree import OpenFile
 EMPTY_MAX: Final = 10_000  # directories, until the next mount
 CLIENT_EMPTY_MAX: Final = 1_000  # of one client mount
 FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
+_NAMES_A_STEP: Final = 256  # of a listing; each takes a seek
 SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
 _NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surrogates, which UTF-8 has not
 
@@ -186,6 +187,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     def _listed(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
         below = f"{path}/" if path else ""
+        limit = min(limit, _NAMES_A_STEP)
         names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
         # What is also a directory is listed as that alone.
         shown = [
