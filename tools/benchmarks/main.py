@@ -13,6 +13,7 @@ Elapsed time means something only on an idle machine.
 """
 
 import argparse
+import json
 import os
 import pwd
 import resource
@@ -244,9 +245,8 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
 
 def start(nodes: int, source: Path, scale: float) -> Target:
     cluster = new_cluster(nodes, source=source).start()
+    shares = json.loads(cluster[1].aspen("secrets", "init", "--json"))["keys_base64"]
     for words in (
-        "secrets init",
-        *["secrets unseal --cluster"] * (nodes > 1),
         f"secrets allow {USER} secret/bench/",
         "secrets write transit/keys/bench type=aes256-gcm96",
         "forge create bench",
@@ -254,6 +254,9 @@ def start(nodes: int, source: Path, scale: float) -> Target:
         cluster[1].aspen(*words.split())
     leader = cluster.wait_leader()
     node = next((one for one in cluster if one is not leader), leader)
+    if node is not cluster[1]:
+        node.catch_up()
+        node.aspen("secrets", "unseal", stdin="\n".join(shares[:3]).encode())
     return Target(node.mountpoint, scale, [one.pid for one in cluster])
 
 
@@ -267,6 +270,7 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
     for label, target in targets.items():
         results[CPU]["a second at rest"][label].append(1e6 * target.resting_cores if target.pids else None)
     for number in range(-1, rounds):
+        print(f"round {number + 1} of {rounds}" if number >= 0 else "warming up")
         for row, job in map(JOBS.__getitem__, jobs):
             for label, target in in_turn(targets.items(), number):
                 if (work := job(target)) and (spent := target.measure(*work)) and number >= 0:
