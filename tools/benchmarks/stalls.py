@@ -88,7 +88,7 @@ def topics(node: Node, scaled: Scaled) -> Iterator[str]:
             for _ in scaled(count):
                 client.topic(name).publish(*batch)
         yield f"aspen topic consume {name}"
-    yield "ls -lR topics"
+    yield "ls -lR topics/large"  # listing all the small messages would take minutes
 
 
 def cluster(node: Node, scaled: Scaled) -> Iterator[str]:
