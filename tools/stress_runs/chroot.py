@@ -8,12 +8,17 @@ from pathlib import Path
 from tools.stress_runs.pythons import copy_checkout
 
 CHECKOUT = "/opt/aspenfs"
+# With chroot(8), the namespace would keep its copies of this machine's mounts, whose daemons could not exit.
 _ENTER = """
+mount --bind "$1" "$1"
 mount --rbind /dev "$1/dev"
 mount -t proc proc "$1/proc"
 for file in /etc/hosts /etc/resolv.conf; do touch "$1$file"; mount --bind -o ro $file "$1$file"; done
 cp /etc/ssl/certs/ca-certificates.crt "$1$SSL_CERT_FILE"
-exec chroot "$1" bash -ec "$2"
+cd "$1"
+pivot_root . mnt
+umount --lazy /mnt
+exec bash -ec "$2"
 """
 _ENVIRONMENT = {
     "PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
