@@ -151,7 +151,7 @@ environment_digest() {
 
 pip_install() {
     quietly "$VENV/bin/python" -m pip install --disable-pip-version-check --no-deps "$@" ||
-        die "pip could not install: $*" "see above; is the package index reachable (pip config list)?"
+        die "pip could not install: $*" "see the cause above; if a download failed, check: pip config list"
 }
 
 # conda-forge's builds where micromamba can install them, else the locked wheels.

@@ -224,8 +224,8 @@ static void *do_errand_apart(void *argument)
 {
     struct errand *errand = argument;
     enum { UNSHARE = 2 }; /* CLOSE_RANGE_UNSHARE, Linux 5.9 */
-    if (!syscall(SYS_close_range, errand->fd + 1, ~0U, UNSHARE) && errand->fd)
-        syscall(SYS_close_range, 0, errand->fd - 1, 0);
+    if (!syscall(__NR_close_range, errand->fd + 1, ~0U, UNSHARE) && errand->fd)
+        syscall(__NR_close_range, 0, errand->fd - 1, 0);
     do_errand(errand);
     return NULL;
 }
