@@ -59,7 +59,7 @@ class Host:
 
     def open_fuse_device(self) -> None:
         """Gives the host a device node with Debian's usual mode: this machine's may be closed to users."""
-        self.sh("umount /dev/fuse; rm /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
+        self.sh("umount --lazy /dev/fuse; rm /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
 
     def current(self) -> str:
         return self.sh("readlink -f /usr/lib/aspenfs/current")
