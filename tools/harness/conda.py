@@ -6,14 +6,14 @@ import subprocess
 from pathlib import Path
 
 
-def installed(program: str, version: str = "") -> Path:
+def installed(program: str, version: str = "", package: str = "") -> Path:
     """The path of a program. A given version is installed once; without one, the newest is each time."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     prefix = cache / "aspenfs" / f"{program}-{version or 'newest'}"
     if not version or not (prefix / "bin" / program).exists():
         if not shutil.which("micromamba"):
             raise SystemExit(f"micromamba is not on the PATH; install it, or provide {program} yourself")
-        package = f"{program}={version}" if version else program
+        package = (package or program) + (f"={version}" if version else "")
         install = ["micromamba", "create", "-qy", "-p", str(prefix), "-c", "conda-forge", package]
         if subprocess.run(install, check=False).returncode:
             raise SystemExit(f"micromamba could not install {package}; provide {program} yourself")
