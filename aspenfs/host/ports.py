@@ -38,7 +38,8 @@ class Ports:
                 try:
                     bound[name] = unless_all.enter_context(self._open(name, family, address, dualstack))
                 except OSError as error:
-                    if error.errno != errno.EAFNOSUPPORT:
+                    if error.errno != errno.EAFNOSUPPORT:  # the caller's message has the address already
+                        error.strerror = error.strerror and error.strerror.partition(" (while")[0]
                         raise
             unless_all.pop_all()
         if not bound:
