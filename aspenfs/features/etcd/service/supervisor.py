@@ -60,7 +60,10 @@ class EtcdSupervisor:
         deadline = trio.current_time() + _RELEASE_S
         while True:
             try:
-                self._listener: socket.socket = self._ports.bind([(family, (host, port))], dualstack=both)[0]
+                # The previous daemon's socket is found by its address, and a name may have a new one.
+                found = await trio.socket.getaddrinfo(host, port, family, socket.SOCK_STREAM) if host else ()
+                address = found[0][4] if found else (host, port)
+                self._listener: socket.socket = self._ports.bind([(family, address)], dualstack=both)[0]
                 bound = self._listener.getsockname()
                 shown = addresses.parse_tcp(self._advertised) if self._advertised else bound
                 self.url = client_urls.url_of(shown[0], shown[1], has_tls=bool(self._tls))
