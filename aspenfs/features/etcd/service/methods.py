@@ -141,6 +141,7 @@ class _Methods:
         """Sends the current revision, and then items like those of `kv.watch` with progress.
 
         Without `progress`, it is reported only when the `horizon` of the history moves, which it includes.
+        With `filtered`, the items with events include that too.
 
         An event is a pair: the new row, and with `previous` the replaced one, else an empty list.
         """
@@ -151,6 +152,7 @@ class _Methods:
             *key_range(call.params),
             previous=call.params["previous"],
             progress=call.params["progress"],
+            filtered=call.params.get("filtered", False),
         )
         return ItemSubscription(source, (call.params["from_revision"] or revision + 1, 0))
 
@@ -240,13 +242,18 @@ class _Methods:
 class _Events(KeyChanges):
     """Produces the items of one `etcd.watch`."""
 
-    def __init__(self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool) -> None:
+    def __init__(
+        self, store: NodeStore, start: bytes, end: bytes, *, previous: bool, progress: bool, filtered: bool
+    ) -> None:
         super().__init__(store, start, end, reports=True, is_periodic=progress)
-        self._previous, self.selection = previous, ("etcd", start, end, previous, progress)
-        self._consensus, self._engine = store.consensus, store.engine
+        self._previous, self.selection = previous, ("etcd", start, end, previous, progress, filtered)
+        self._consensus, self._engine, self._is_filtered = store.consensus, store.engine, filtered
 
-    def _progress(self, revision: int) -> dict[str, Any]:
-        return super()._progress(revision) | {"horizon": self._engine.horizon}
+    def _item(self, revision: int, events: list[Any], is_last: bool) -> dict[str, Any]:
+        item = super()._item(revision, events, is_last)
+        if self._is_filtered or not events:
+            item["horizon"] = self._engine.horizon
+        return item
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
         self._consensus.request_commits()  # more events are likely, and the leader might defer them

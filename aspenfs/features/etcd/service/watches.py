@@ -11,6 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
+from time import monotonic
 from typing import Any, Final
 
 from aspenfs import errors
@@ -21,7 +22,7 @@ from aspenfs.features.etcd.core.rights import on_keys
 from aspenfs.features.etcd.core.status import EtcdError, translate, unimplemented
 from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
-from aspenfs.limits import MIB
+from aspenfs.limits import CONTROL_PROGRESS_SECONDS, MIB
 
 QUEUED_BYTES_MAX: Final = 4 * MIB  # of one stream; beyond it, its watches pause
 _RESPONSE_BYTES: Final = 500  # of memory for a queued response, beside its fields
@@ -196,6 +197,7 @@ class _Watch:
         self._stream, self._number, self._keys, self._request = stream, number, keys, request
         self.position: int = request.start_revision - 1  # -1 until the daemon has named the current revision
         self.told = self.position  # the revision after which its client would resume it
+        self._told_s = monotonic()
         self.created = asyncio.Event()
         self.stop: Callable[[], None] = lambda: None
         self._events: list[Any] = []  # of a revision that has not arrived completely
@@ -203,6 +205,7 @@ class _Watch:
     def start(self) -> None:
         self._events = []
         options = {"previous": self._request.prev_kv, "progress": self._request.progress_notify}
+        options["filtered"] = bool(self._request.filters)
         params = {**self._keys, "from_revision": self.position + 1, **options}
         self.stop = self._stream.link.start_watch("etcd.watch", params, self._receive)
 
@@ -228,18 +231,22 @@ class _Watch:
             self.stop()
             stream.paused.append(self)
         elif not item["events"]:
-            self._advance(item["revision"], item["horizon"])
+            self._advance(item["revision"], item["horizon"], is_due=True)
         elif stream.held is not None and item["revision"] > stream.reached:
             self.stop()
             self.position = item["revision"] - 1
             stream.held.append(self)
         else:
             self._take(item["revision"], item["events"], is_last=item["last"])
+            if self._request.filters and item["last"] and self.told < item["revision"]:
+                # The filters have dropped all events, so the watch is quiet although its keys are not.
+                is_due = monotonic() - self._told_s >= CONTROL_PROGRESS_SECONDS
+                self._advance(item["revision"], item["horizon"], is_due=is_due)
 
-    def _advance(self, revision: int, horizon: int) -> None:
+    def _advance(self, revision: int, horizon: int, *, is_due: bool) -> None:
         self.position = max(self.position, revision)
-        if self._request.progress_notify or self.told < horizon:
-            self.told = self.position
+        if (is_due and self._request.progress_notify) or self.told < horizon:
+            self.told, self._told_s = self.position, monotonic()
             self._stream.send(self.position, self._number)
 
     def _take(self, revision: int, pairs: list[tuple[Row, Row]], *, is_last: bool) -> None:
@@ -255,7 +262,7 @@ class _Watch:
         self.position = max(self.position, revision)
         events, self._events = self._events, []
         if events:
-            self.told = revision
+            self.told, self._told_s = revision, monotonic()
             *fragments, last = _fragments(events) if self._request.fragment else [events]
             for fragment in fragments:
                 self._stream.send(revision, self._number, events=fragment, fragment=True)

@@ -471,14 +471,14 @@ class KeyChanges:
                 sent += len(page)
                 is_last = sent == len(events)
                 following = (revision + 1, 0) if is_last else (revision, sent)
-                yield {"revision": revision, "events": page, "last": is_last}, following
+                yield self._item(revision, page, is_last), following
             sent, is_quiet = 0, False
         if is_quiet and self._reports:
             unread = batches.next_revision
-            yield self._progress(unread - 1), (unread, 0)
+            yield self._item(unread - 1, [], True), (unread, 0)
 
-    def _progress(self, revision: int) -> dict[str, Any]:
-        return {"revision": revision, "events": [], "last": True}
+    def _item(self, revision: int, events: list[Any], is_last: bool) -> dict[str, Any]:
+        return {"revision": revision, "events": events, "last": is_last}
 
     def _pages(self, events: Iterable[Event]) -> Iterator[list[Any]]:
         return pages((event.key, event.record) for event in events)

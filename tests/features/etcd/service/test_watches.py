@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import aclosing
 
+import pytest
+
 from aspenfs.features.etcd.core.messages import pb
 from aspenfs.features.etcd.service.watches import watch
 
@@ -29,9 +31,9 @@ class Link:
             self.change()
         return lambda: None
 
-    def change(self):
+    def change(self, **more):
         row = [b"busy", b"", None, 12, 12, 1, 0]
-        self.receivers[b"busy"]({"item": {"revision": 12, "events": [(row, [])], "last": True}})
+        self.receivers[b"busy"]({"item": {"revision": 12, "events": [(row, [])], "last": True, **more}})
 
     async def call(self, method, params):
         if params["start"] == b"quiet":
@@ -55,3 +57,23 @@ def test_a_later_event_waits_for_the_report_of_progress():
 
 def test_no_progress_is_reported_below_the_start_of_a_watch():
     assert asyncio.run(revisions(4, {"key": b"ahead", "start_revision": 20})) == [10, 10, 10, 12]
+
+
+@pytest.mark.parametrize(
+    ("notify", "period_s", "horizon", "expected"),
+    [(True, 0, 0, 12), (True, 3600, 0, 10), (False, 0, 11, 12), (False, 0, 10, 10)],
+)
+def test_a_watch_whose_filter_drops_all_events_is_quiet(monkeypatch, notify, period_s, horizon, expected):
+    monkeypatch.setattr(f"{watch.__module__}.CONTROL_PROGRESS_SECONDS", period_s)
+    link, filters = Link(), [pb.FilterType.NOPUT]
+
+    async def requests():
+        yield pb.WatchRequest(create_request={"key": b"busy", "filters": filters, "progress_notify": notify})
+        link.change(horizon=horizon)
+        yield pb.WatchRequest(create_request={"key": b"quiet"})
+
+    async def main():
+        async with asyncio.timeout(60), aclosing(watch(link, requests())) as responses:
+            return [(await anext(responses)).header.revision for _ in range(2)]
+
+    assert asyncio.run(main()) == [10, expected]
