@@ -40,6 +40,7 @@ LOG_ID_BYTES = 16
 NODE_KEY_FILE, NODE_CERTIFICATE_FILE = "node.key", "node.crt"
 CA_BUNDLE_FILE, CA_KEY_FILE = "ca.crt", "ca.key"
 
+_SECTOR_NONCES = 23  # so many keep the incarnation within 512 bytes, which a disk writes atomically
 _PROMISED = ("wal", "state")
 _ADVICE = "restore it from a backup; the cluster id also stands in the head of each file in wal/"
 
@@ -193,7 +194,7 @@ def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
     path = directory / INCARNATION_FILE
     number, nonces = None, []
     try:
-        fields: Any = json.loads(path.read_bytes())
+        fields, _ = json.JSONDecoder().raw_decode(path.read_text("utf-8-sig").lstrip())  # see _overwrite_json
         if fields["format"] == FORMAT:
             nonces = [int.from_bytes(bytes.fromhex(nonce)) for nonce in fields.get("marks", [])]
             number = fields["incarnation"]
@@ -224,25 +225,28 @@ def begin_incarnation(directory: Path, entropy: Entropy) -> Incarnation:
     )
     nonces = [nonce.to_bytes(NONCE_BYTES).hex() for nonce in (*previous, started.nonce)]
     fields = {"format": FORMAT, "incarnation": number, "marks": nonces}
-    path, data = directory / INCARNATION_FILE, json.dumps(fields).encode() + b"\n"
+    path = directory / INCARNATION_FILE
     try:
-        write_file(path, data)
+        write_file(path, json.dumps(fields).encode() + b"\n")
     except OSError as error:
         if error.errno not in FULL_ERRNOS or number == 1:
             raise
-        _overwrite_json(path, data)
+        _overwrite_json(path, json.dumps({**fields, "marks": nonces[-_SECTOR_NONCES:]}).encode() + b"\n")
     return started
 
 
 def _overwrite_json(path: Path, data: bytes) -> None:
-    """Replaces a JSON file durably within the block that it has. The old text is first padded with spaces,
-    because a file's size and its content reach the disk separately.
+    """Replaces a JSON file by at most one sector, atomically and without a new block.
+
+    Size and content reach the disk separately. So the file grows before the write and shrinks after it, and
+    its reader must ignore what follows the JSON value.
     """
     with path.open("r+b", buffering=0) as file:
-        old = file.read()
-        for text in (old, data):
-            os.pwrite(file.fileno(), text.ljust(max(len(old), len(data))), 0)
+        for text in (file.read().ljust(len(data)), data):
+            os.pwrite(file.fileno(), text, 0)
             os.fsync(file)
+        file.truncate(len(data))
+        os.fsync(file)
 
 
 # --- files ---

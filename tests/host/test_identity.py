@@ -1,7 +1,10 @@
 """cluster.json: made once and whole, read back, refused when it cannot be understood."""
 
+import errno
 import json
+from itertools import pairwise, product
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -175,3 +178,24 @@ def test_a_file_is_replaced_whole_whatever_was_left_beside_it(tmp_path: Path) ->
     identity.remove_file(path)
     identity.remove_file(path)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("count", [1, 23, 40])
+def test_a_power_loss_during_a_start_on_a_full_disk_leaves_a_whole_incarnation(tmp_path, count) -> None:
+    """Between two syncs, the size and each sector reach the disk or not."""
+    path, entropy = tmp_path / "incarnation", FakeEntropy()
+    with patch("os.fsync") as sync:
+        nonces = [identity.begin_incarnation(tmp_path, entropy).nonce for _ in range(count)]
+        synced = [path.read_bytes()]
+        sync.side_effect = lambda _: synced.append(path.read_bytes())
+        with patch.object(identity, "write_file", side_effect=OSError(errno.ENOSPC, "full")):
+            nonces.append(identity.begin_incarnation(tmp_path, entropy).nonce)
+        sync.side_effect = None
+        assert json.loads(synced[-1])["incarnation"] == count + 1
+        for pair in pairwise(synced):
+            for first, second, sized in product(pair, repeat=3):
+                sectors = first[:512].ljust(512, b"\0") + second[512:].ljust(512, b"\0")
+                path.write_bytes(sectors[: len(sized)])
+                after = identity.begin_incarnation(tmp_path, entropy)
+                assert after.number > count
+                assert [*after.previous[::-1]] == nonces[: after.number - 1][-len(after.previous) :]
