@@ -1,9 +1,12 @@
 """`aspen member`: lists, finds, promotes, demotes and removes the cluster's members."""
 
 import os
+import re
+import shlex
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -13,6 +16,7 @@ from click.shell_completion import CompletionItem
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, failures, flush, format_duration, print_json
 from aspenfs.console.table import print_table
+from aspenfs.errors import AspenError
 from aspenfs.host.display import member_for_display
 
 _HEAD = ("NAME", "ID", "ROLE", "STATE", "LAG", "TOPOLOGY", "ADDRESS", "RELEASE")
@@ -27,7 +31,6 @@ class MemberName(click.ParamType[str]):
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
         from aspenfs.client.connection import ControlClient
-        from aspenfs.errors import AspenError
         from aspenfs.host.paths import find_node
 
         try:
@@ -190,10 +193,18 @@ deletes its saved credentials for object stores as soon as it finds that it was 
 @click.pass_obj
 def remove(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Remove a member permanently: every other node refuses it from now on."""
-    _change(settings, "remove", which, as_json)
+    name = _change(settings, "remove", which, as_json)
+    # Hosts can share a name, so the opener of `aspen setup` is only named. A sealed node cannot list it.
+    with suppress(AspenError), settings.client() as client:
+        found = client.call("secrets.request", operation="list", path="sys/openers", data={}).result
+        for opener in (found["data"] or {}).get("keys", ()):
+            if re.fullmatch(rf"{re.escape(name)}-\w{{8}}", opener):
+                advice = f"`aspen secrets opener rm {shlex.quote(opener)}` revokes it"
+                click.echo(f"warning: the key of a host {name} still unseals the secrets; {advice}", err=True)
 
 
-def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> None:
+def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> str:
+    """Prints the result, and returns the member's name."""
     with failures(), settings.client() as client:
         done = client.call("member.change", act=act, member=which).result
     if as_json:
@@ -201,3 +212,4 @@ def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> Non
     else:
         what = "is removed" if act == "remove" else f"is a {done['role']} now"
         click.echo(f"{done['name']} (node {done['node']}) {what}")
+    return str(done["name"])

@@ -1,5 +1,6 @@
 """What `aspen setup` and `aspen ticket create` check before they change anything."""
 
+import io
 import socket
 
 import pytest
@@ -27,6 +28,18 @@ def test_a_mistake_leaves_nothing_behind(tmp_path, monkeypatch, words, cause):
     done = CliRunner().invoke(aspen, line)
     assert (done.exit_code, cause in done.output) == (1, True), done.output
     assert [one.read_text() for one in tmp_path.iterdir()] == ["shares"]
+
+
+def test_a_wrong_answer_is_asked_again(tmp_path, monkeypatch):
+    class Terminal(io.BytesIO):
+        def isatty(self):
+            return True
+
+    monkeypatch.chdir(tmp_path)
+    answers = b"my demo\ndemo\nmnt\nhttps://a.example.org\na.example.org\ny\nnone/keys\n"
+    done = CliRunner().invoke(aspen, "setup --no-unit --state-dir /proc/self/cwd/state", Terminal(answers))
+    assert [done.output.count(one) for one in ("Name of the", "DNS names", "File for the")] == [2, 2, 2]
+    assert not any(tmp_path.iterdir())
 
 
 def test_a_ticket_that_opens_the_secrets_cannot_last_long(tmp_path):

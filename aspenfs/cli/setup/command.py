@@ -3,7 +3,7 @@
 import os
 import sys
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -100,16 +100,23 @@ def setup(
         given = {name: value for name, value in flags.items() if value not in (None, ())}
         asks = before is None and not (yes or as_json) and sys.stdin.isatty()
         last = last_mount.find(directory)
-        cluster = cluster or (found.name if found else _answer("Name of the cluster", "aspen", asks))
+        cluster = cluster or (
+            found.name if found else _answer("Name of the cluster", "aspen", asks, identity.check_name)
+        )
         mountpoint = mountpoint or (last.mountpoint if last else _answer("Mountpoint", "/mnt/aspen", asks))
         if found and found.name != cluster:
             advice = "give that name, or another --state-dir"
             raise Failure(f"{directory.path} holds the cluster {found.name!r}", advice=advice)
-        chosen = _chosen(_with_options(before, node), given, cluster, asks)
+
+        def check_keys(file: str) -> None:
+            if found is None:
+                keys_file.check_new(Path(file).absolute(), mountpoint, directory.path)
+
+        chosen = _chosen(_with_options(before, node), given, cluster, asks, check_keys)
         if chosen.has_unit:
             unit.check(cluster, directory)
+        check_keys(chosen.keys)
         if found is None:
-            keys_file.check_new(Path(chosen.keys), mountpoint, directory.path)
             NodePlan(settings, cluster, mountpoint, node).create()
         mount_existing(directory, cluster, mountpoint, node, chosen.has_unit)
         steps = HostSetup(directory, settings.timeout_s, chosen)
@@ -157,24 +164,34 @@ def _with_options(before: Choices | None, node: NodeOptions) -> Choices:
     return chosen._replace(inotify=given_options(node.mount_options).get("inotify", chosen.inotify))
 
 
-def _answer(question: str, default: str, asks: bool) -> str:
+def _answer(question: str, default: str, asks: bool, check: Callable[[str], object] = str) -> str:
+    """Asks until `check` accepts the answer."""
     if not asks:
         raise click.UsageError("give the cluster's name and a mountpoint: aspen setup NAME DIR")
-    return os.path.expanduser(str(click.prompt(question, default)).strip())
+    while True:
+        answer = os.path.expanduser(str(click.prompt(question, default)).strip())
+        try:
+            check(answer)
+            return answer
+        except (errors.InvalidArgument, Failure) as error:
+            click.echo(f"  {error}", err=True)
 
 
-def _chosen(before: Choices, given: Mapping[str, Any], cluster: str, asks: bool) -> Choices:
+def _chosen(
+    before: Choices, given: Mapping[str, Any], cluster: str, asks: bool, check_keys: Callable[[str], None]
+) -> Choices:
     """Returns the former choices with the flags and the answers. Raises InvalidArgument or Failure."""
     chosen = before._replace(**given)
     keys = chosen.keys or os.path.expanduser(f"~/{cluster}-keys.txt")
     if asks and "https_names" not in given:
-        answer = _answer("DNS names for HTTPS, besides this host's name and addresses", "", asks)
+        question = "DNS names for HTTPS, besides this host's name and addresses"
+        answer = _answer(question, "", asks, lambda text: _host_names(text.replace(",", " ").split()))
         chosen = chosen._replace(https_names=answer.replace(",", " ").split() or None)
     if asks and "unseals" not in given:
         click.echo(f"A key on this host can unseal the secrets at boot.\nThen {TRADE}.")
         chosen = chosen._replace(unseals=click.confirm("Unseal at boot?", default=True))
     if asks and "keys" not in given:
-        keys = _answer("File for the shares and the backup key", keys, asks)
+        keys = _answer("File for the shares and the backup key", keys, asks, check_keys)
     if keys == "-":
         raise click.UsageError("--keys needs a file, since a repetition reads it")
     keys = os.path.abspath(keys)
@@ -188,8 +205,8 @@ def _chosen(before: Choices, given: Mapping[str, Any], cluster: str, asks: bool)
 
 def _host_names(texts: Sequence[str]) -> list[str]:
     for text in filter(None, texts):
-        if addresses.parse_tcp(text).host != text:
-            raise errors.InvalidArgument(f"--https-name {text}: give a name or an IP address, without a port")
+        if "/" in text or addresses.parse_tcp(text).host != text:
+            raise errors.InvalidArgument(f"{text}: give only a DNS name or an IP address, without a port")
     return [*filter(None, texts)]
 
 

@@ -6,6 +6,7 @@ secrets can be initialized again. HTTPS opens last, because any client may initi
 
 import fcntl
 import os
+import shlex
 import signal
 import socket
 from collections.abc import Iterator, Sequence
@@ -23,6 +24,7 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount_advice import boot_advice
 from aspenfs.cli.restart import replace_daemon
 from aspenfs.cli.setup import keys_file, unit
+from aspenfs.cluster.members.overview import WAS_REMOVED
 from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.console.options import GlobalOptions
@@ -89,6 +91,9 @@ class HostSetup:
         self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
         user_files.sync(self._files)
         with _only_run(self._files):
+            self._check_membership()
+            if ticket and choices.read(self._directory.path) is None:
+                self._retire_key()  # of a former node on this host
             self._choose()
             with suppress(errors.Sealed):  # it waits for the current state, which a seal's status does not
                 self._call("setup.shared")
@@ -135,6 +140,13 @@ class HostSetup:
 
     def _ask(self, operation: str, path: str, **data: Any) -> Any:
         return ask(self._settings, operation, path, data)["data"]
+
+    def _check_membership(self) -> None:
+        if any(one["cause"] == WAS_REMOVED.cause for one in self._call("status")["problems"]):
+            running = self._running
+            stop = ["systemctl", "stop", running.unit] if running.unit else ["umount", running.mountpoint]
+            advice = f"run `{shlex.join(stop)}`, delete {running.state_dir}, and join with an unused ticket"
+            raise Failure(WAS_REMOVED.cause, advice=advice)
 
     # --- the secrets ---
 
@@ -184,25 +196,34 @@ class HostSetup:
         for share in keys_file.shares(Path(self._chosen.keys)) if self._chosen.keys else ():
             if not self._ask("update", "sys/unseal", key=share)["sealed"]:
                 return
-        raise Failure(cause, advice="run `aspen secrets unseal`, and repeat this command", name="Sealed")
+        advice = "run `aspen secrets unseal` and repeat this command, or run `aspen setup --keys SAVED_FILE`"
+        raise Failure(cause, advice=advice, name="Sealed")
 
     def _recipient(self) -> str:
         if not self._key.exists():
             identity.write_file(self._key, keys_file.new_key().encode())
         return read_recipient(self._key)
 
+    def _retire_key(self) -> None:
+        """Sets aside a key that may have been revoked after a theft. Older backups may still need it."""
+        if self._key.exists():
+            self._key.rename(f"{self._key}.{self._recipient()[-8:]}.old")
+
     def _arrange_unsealing(self) -> list[str]:
         """Returns the mount options, like the other `_arrange` methods for the daemon."""
         file = self._running.of_features["unseal"] or str(self._key)
         if not self._chosen.unseals:
             self.notes["secrets"] = "sealed after each boot, until you run `aspen secrets unseal`"
-            if self._key.exists():
-                self._ask("delete", opener_path(self._network.name, self._recipient()))
-                identity.remove_file(self._key)
+            for key in (*self._files.glob("unseal.key"), *self._files.glob("unseal.key.*.old")):
+                self._ask("delete", opener_path(self._network.name, read_recipient(key)))
+                identity.remove_file(key)
             return ["unseal="] if self._running.of_features["unseal"] else []
         self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
         self._key = Path(file)
         if self._key.parent == self._files or not self._key.exists():  # else it is the administrator's own
+            openers = [f"sys/openers/{name}" for name in self._ask("list", "sys/openers")["keys"]]
+            if self._key.exists() and opener_path(self._network.name, self._recipient()) not in openers:
+                self._retire_key()
             recipient = self._recipient()
             self._ask("update", opener_path(self._network.name, recipient), recipient=recipient)
         return [f"unseal={file}"]

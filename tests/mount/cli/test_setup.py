@@ -3,6 +3,7 @@
 import fcntl
 import json
 import re
+import shutil
 import sys
 
 import pytest
@@ -11,6 +12,7 @@ from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import read_pid
 from tests.support.mount.networks import HostNetwork, namespaces_work
 from tests.support.sizes import long_only
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.skipif(not namespaces_work(), reason="hosts need network namespaces")
 
@@ -75,6 +77,33 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     assert "denied" in a.refused("secrets", "read", "secret/data/a")
     clone = "git", "clone", f"{second['url']}/forge/ann/notes.git", f"{a.base}/notes"
     a.run("env", "-u", "GIT_SSL_CAINFO", "no_proxy=*", *clone)
+
+
+def test_a_revoked_key_is_not_made_an_opener_again(hosts):
+    a, _ = hosts
+    finish(a, "setup", "demo")
+    (revoked,) = a.aspen("secrets", "opener", "ls").decode().split()
+    a.aspen("secrets", "opener", "rm", revoked)
+    finish(a, "setup", "demo")
+    (new,) = a.aspen("secrets", "opener", "ls").decode().split()
+    assert new != revoked
+
+
+@long_only
+def test_a_removed_host_is_led_back_and_gets_a_new_key(hosts):
+    a, b = hosts
+    finish(a, "setup", "demo")
+    joined = finish(b, "join", hosts.ticket("--setup"))
+    removal = a.run("aspen", "member", "remove", str(joined["node"]))
+    (revoked,) = re.findall(r"opener rm (\S+)`", removal.stderr.decode())
+    a.aspen("secrets", "opener", "rm", revoked)
+    ticket = a.aspen("ticket", "create", "--setup", "--quiet").decode().strip()
+    assert wait_for(lambda: b"was removed" in b.run("aspen", "status", check=False).stdout, 30)
+    assert "was removed" in b.refused(*line(b, "join", ticket))
+    b.stop()
+    shutil.rmtree(b.state)
+    finish(b, "join", ticket)
+    assert len({*a.aspen("secrets", "opener", "ls").decode().split()} - {revoked}) == 2
 
 
 @long_only
