@@ -1,4 +1,4 @@
-"""The HTTP server's TLS settings and certificate: two PEM files that are reloaded when they change.
+"""A server's TLS settings and certificate: two PEM files that are reloaded when they change.
 
 The certificates that nodes use between themselves are in `cluster/peers/`.
 """
@@ -25,7 +25,7 @@ _NO_PASSWORD: Final = ""  # else OpenSSL would ask on a terminal for that of an 
 
 class ReloadingCertificate:
     """A certificate and key on disk. `context` is the TLS context of the newest pair that loaded
-    successfully.
+    successfully. `renewed` is set, and replaced, at each reload.
     """
 
     def __init__(self, certificate: str, key: str) -> None:
@@ -34,7 +34,7 @@ class ReloadingCertificate:
         self._mark = self._stat_files()
         self.context, self._pems, self.validity = self._load()
         self._requesting: tuple[ssl.SSLContext, ssl.SSLContext] | None = None  # `context`, and its sibling
-        self._building = trio.Lock()
+        self._building, self.renewed = trio.Lock(), trio.Event()
 
     @classmethod
     async def load(cls, certificate: str, key: str) -> Self:
@@ -65,7 +65,7 @@ class ReloadingCertificate:
                 mark = await trio.to_thread.run_sync(self._stat_files, abandon_on_cancel=True)
             except InvalidArgument as error:
                 if not missing:
-                    log.warning("http: continues with the former certificate: %s", error)
+                    log.warning("TLS: continues with the former certificate: %s", error)
                 missing = True
                 continue
             missing = False
@@ -80,9 +80,11 @@ class ReloadingCertificate:
             if validity.end_s <= time.time() < self.validity.end_s:
                 raise InvalidArgument(f"{self._files[0]}: the certificate has expired")
             self.context, self._pems, self.validity = context, pems, validity
-            log.info("http: took up the new certificate file=%s", self._files[0])
+            self.renewed.set()
+            self.renewed = trio.Event()
+            log.info("TLS: took up the new certificate file=%s", self._files[0])
         except InvalidArgument as error:
-            log.warning("http: continues with the former certificate: %s", error)
+            log.warning("TLS: continues with the former certificate: %s", error)
 
     def _stat_files(self) -> _FileStamps:
         found = []

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
 
 import trio
 
@@ -13,8 +12,6 @@ from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.validity import ValidityPeriod
 from aspenfs.seams import Clock
 from aspenfs.web.certificate import ReloadingCertificate
-
-_THEN: Final = {"http": "the node loads it by itself", "etcd": "then run `aspen restart`"}
 
 
 class CertificateExpiry:
@@ -38,10 +35,11 @@ class CertificateExpiry:
         self._etcd: ReloadingCertificate | None = None
 
     async def run(self) -> None:
-        """Reads the certificate of etcd's API once, as its process does."""
+        """Follows the certificate of etcd's API, as its supervisor does."""
         while "etcd" in self._files and self._etcd is None:
             with suppress(errors.InvalidArgument):
                 self._etcd = await ReloadingCertificate.load(*self._files["etcd"])
+                await self._etcd.follow()
             await trio.sleep(RETRY_S)
 
     def _served(self) -> dict[str, ValidityPeriod]:
@@ -52,7 +50,7 @@ class CertificateExpiry:
         return [
             ClusterProblem(
                 f"the certificate of {name}_cert= {one.describe(now_s)}",
-                f"renew {self._files[name][0]}; {_THEN[name]}",
+                f"renew {self._files[name][0]}; the node loads it by itself",
             )
             for name, one in self._served().items()
             if one.is_ending(now_s) and has_expired == (one.end_s <= now_s)

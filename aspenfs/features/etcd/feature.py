@@ -78,6 +78,7 @@ async def _run(resources: Resources, supervisor: EtcdSupervisor | None) -> None:
         if supervisor is not None:
             nursery.start_soon(supervisor.run)
             await supervisor.listening.wait()
+            nursery.start_soon(supervisor.follow_certificate)
         await publish(resources.store, supervisor.url if supervisor else "")
 
 

@@ -20,6 +20,7 @@ from aspenfs.daemon.mount_options import parse_mount
 from tests.support.mount.etcd_process import server_pid
 from tests.support.mount.mounting import Mount, alive, find_keeper
 from tests.support.mount.networks import free_port
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
 
@@ -406,6 +407,18 @@ def test_a_certificate_logs_in_until_it_is_revoked(etcd, tmp_path):
             secrets("pki/revoke", serial_number=issued["serial_number"])
             assert "auth/cert refuses" in web("get", "app/a")
             assert "auth/cert refuses" in json.loads(lines.readline())["error"]["message"]
+
+
+@long_only
+def test_a_renewed_certificate_is_served_by_the_same_process(etcd, tmp_path):
+    make(tmp_path / "a", "localhost")
+    etcd.mount.restart("-o", f"etcd_cert={tmp_path}/a.crt,etcd_key={tmp_path}/a.key")
+    served = partial(ssl.get_server_certificate, tuple(etcd.where.split(":")), timeout=30)
+    assert served() == (tmp_path / "a.crt").read_text()
+    pid = server_pid(etcd.mount)
+    make(tmp_path / "a", "localhost")
+    assert wait_for(lambda: served() == (tmp_path / "a.crt").read_text(), 40)
+    assert server_pid(etcd.mount) == pid
 
 
 def test_the_server_ends_with_the_mount(etcd):

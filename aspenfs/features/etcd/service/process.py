@@ -2,7 +2,8 @@
 
 It accepts the connections of the listening socket that it inherits. One that begins like HTTP/2 is relayed to
 grpcio, which cannot take over a connection and so listens on a socket of its own. Any other is the gateway's.
-The process exits when its stdin closes. After a byte there, it stops accepting, and exits once it is idle.
+The process exits when its stdin closes. After a `c` there, it reloads its certificate. After any other byte,
+it stops accepting, and exits once it is idle.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import DecodeError
 
+from aspenfs.errors import InvalidArgument
 from aspenfs.features.etcd.core.allowance import Http2Allowance
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
@@ -206,6 +208,13 @@ class _Front:
         self._recent: set[EtcdClient] = set()
         self._is_draining, self._has_work = False, asyncio.Event()
 
+    def reload(self, certificate: str, key: str) -> None:
+        """Serves this certificate to new connections. Blocks."""
+        try:
+            self._tls = _tls_context(certificate, key)
+        except (InvalidArgument, OSError) as error:
+            logging.getLogger(__name__).warning("continues with the former certificate: %s", error)
+
     def drain(self) -> None:
         self._is_draining = True
         self._has_work.set()
@@ -330,9 +339,13 @@ async def _serve(listener: socket.socket, control_socket: str, url: str, tls: Se
     await server.start()
 
     def read_order() -> None:
-        if not os.read(sys.stdin.fileno(), 1):
-            os._exit(0)
-        front.drain()
+        match os.read(sys.stdin.fileno(), 1):
+            case b"":
+                os._exit(0)
+            case b"c":
+                asyncio.get_running_loop().run_in_executor(None, front.reload, tls[0], tls[1])
+            case _:
+                front.drain()
 
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), read_order)
     await asyncio.gather(link.follow_view(), front.run(listener, grpc_path))

@@ -45,7 +45,8 @@ class EtcdSupervisor:
         self._tls, self._ports = tls, ports or Ports()
         self._advertised, self.url = advertised, ""  # it is known once `listening` is set
         self._process: trio.Process | None = None
-        self._draining = trio.Event()
+        self._certificate: ReloadingCertificate | None = None
+        self._draining, self._ordering = trio.Event(), trio.Lock()
         self._ports.drains.append(self._drain)
         self._failure = ""  # why no process runs
         self.listening = trio.Event()
@@ -53,7 +54,7 @@ class EtcdSupervisor:
     async def listen(self) -> None:
         """Binds the address. Raises Busy if that fails, and InvalidArgument for a bad certificate."""
         if self._tls:
-            await ReloadingCertificate.load(*self._tls)
+            self._certificate = await ReloadingCertificate.load(*self._tls)
         host, port = addresses.parse_tcp(self._where, listen=True)[:2]
         both = not host and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
@@ -108,10 +109,24 @@ class EtcdSupervisor:
     async def _drain(self) -> None:
         """Has the process stop accepting, and exit when it has answered its calls."""
         self._draining.set()
-        if self._process is not None and self._process.stdin is not None:
-            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                await self._process.stdin.send_all(b"\n")
+        await self._order(b"\n")
+        if self._process is not None:
             await self._process.wait()
+
+    async def follow_certificate(self) -> None:
+        """Has the process load each valid new certificate, until cancelled. Call it after `listen`."""
+        if self._certificate is not None:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._certificate.follow)
+                while True:
+                    await self._certificate.renewed.wait()
+                    await self._order(b"c")
+
+    async def _order(self, byte: bytes) -> None:
+        async with self._ordering:
+            if self._process is not None and self._process.stdin is not None:
+                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                    await self._process.stdin.send_all(byte)
 
     def problems(self) -> Sequence[ClusterProblem]:
         if not self._failure:
