@@ -80,7 +80,7 @@ def join(
     """Make this host a member of the cluster that TICKET is for, and mount it at DIR.
 
     `aspen ticket create` on a member makes the ticket; `-` reads it from standard input, where no other user
-    of this host sees it. A join that fails leaves nothing behind; one that was killed is ended by the same
+    of this host sees it. A join that fails leaves nothing behind; if it is killed, finish it with the same
     command. If the cluster uses an object store, the node saves this shell's AWS credentials.
 
     With a ticket of `aspen ticket create --setup` it also does all that `aspen setup` does, and --json has
@@ -250,7 +250,7 @@ def _wait_until_caught_up(
         if time.monotonic() - since > _PATIENCE_S:
             raise Failure(
                 f"this host is a member (node {joined.identity.node_id}) and mounted, but does not catch up",
-                advice="it goes on trying by itself: aspen status tells what it is waiting for",
+                advice="it keeps trying by itself: aspen status shows what it is waiting for",
             )
         time.sleep(_LOOK_S)
 

@@ -238,7 +238,7 @@ class WorkerTurns:
             await trio.lowlevel.checkpoint()
             waiter.visited_s = monotonic()
             if self._closing:
-                raise trio.ClosedResourceError("the FUSE session ends")
+                raise trio.ClosedResourceError("the FUSE session is closing")
             if self._settling:
                 self._settling -= 1
             if waiter.readable(task, settling=self._settling > 0):
