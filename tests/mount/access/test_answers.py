@@ -107,6 +107,10 @@ def test_acts_of_administration_are_recorded_without_their_credentials(site, tmp
     assert len(aspen("audit tail --trail admin --path forge/old").splitlines()) == 6
     assert aspen("audit hash topics/t/publish").startswith("hmac-sha256:")
     assert "forge.delete" in aspen("audit search root --since 1h")
+    pasted = "hvs." + "x" * 32
+    with pytest.raises(errors.InvalidArgument, match="accessor"):
+        site.cluster[3].call("audit.search", name=pasted)
+    assert pasted not in aspen("audit search root --since 1h -n 0 --json")
     assert "no records" in aspen("audit search root --until 2001-01-01")
     assert "none is missing" in aspen("audit verify")
     [path] = (site.cluster[1].state / "audit/admin").iterdir()

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 HIDDEN: Final = "..."
+TOKEN: Final = re.compile(r"hv[sb]\.[\w-]{20,}")  # people paste one where a name or an accessor belongs
 DETAILS_BYTES_MAX: Final = 32 * 1024  # a change of 100 refs fits
 SHORT_BYTES_MAX: Final = 1024  # where long records could displace others
 _TEXT_CHARS_MAX: Final = 2000
@@ -51,7 +52,7 @@ def rights_in(path: str, data: Mapping[str, Any]) -> str:
 def _shown(value: Any, depth: int, listed: re.Pattern[str]) -> Any:
     if isinstance(value, str | bytes):
         text = value if isinstance(value, str) else value.decode(errors="backslashreplace")
-        text = text[:_TEXT_CHARS_MAX] + HIDDEN * (len(text) > _TEXT_CHARS_MAX)
+        text = TOKEN.sub(HIDDEN, text[:_TEXT_CHARS_MAX]) + HIDDEN * (len(text) > _TEXT_CHARS_MAX)
         return f"secrets/{HIDDEN}" if text.lstrip("./").startswith("secrets/") else text
     if depth and isinstance(value, Mapping):
         return {

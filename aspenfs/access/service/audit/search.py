@@ -18,6 +18,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, TRAILS, by_process, recorded
+from aspenfs.access.core.audit.details import TOKEN
 from aspenfs.access.core.decision import Act, decide
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import ENTITY
@@ -166,6 +167,11 @@ class AuditSearch:
 
     def _query(self, params: Mapping[str, Any]) -> AuditQuery:
         name, index = fields.text(params, "name", ""), IdentityIndex(self._core.store)
+        if TOKEN.search(name):
+            raise errors.InvalidArgument(
+                "records have a token's accessor, not the token: search for the accessor that "
+                "`aspen secrets write auth/token/lookup token=- --field accessor` prints"
+            )
         times = fields.text(params, "since", ""), fields.text(params, "until", "") or "~"
         if not name or not (entity := index.named(ENTITY, name)):
             return AuditQuery(name, (), name, *times)
