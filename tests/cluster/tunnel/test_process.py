@@ -24,4 +24,7 @@ def test_the_tunnel_behaves_like_a_socket(name, tmp_path) -> None:
         command, cwd=ROOT, env={**os.environ, "SECRET": "1"}, capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stderr
-    assert done.stderr == ("iroh: the tunnel has exited with status -9\n" if name == "killed" else "")
+    exited = "iroh: the tunnel has exited with status -9\n"
+    # A killed process closes its sockets one by one, so the first attempt can still be sent to it.
+    too_early = "iroh: cannot listen again yet: the tunnel for Iroh has exited\n"
+    assert done.stderr in ([exited, too_early + exited] if name == "killed" else [""])
