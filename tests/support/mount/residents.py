@@ -390,7 +390,7 @@ class Taker(Program):
             self.call(LOCKED, os.pwrite, self.file, record, len(data))
         finally:
             self.call(PLAIN, self.lock, self.file, fcntl.LOCK_UN)
-        self.call(LOCKED, os.fsync, self.file)
+            self.call(LOCKED, os.fsync, self.file)  # after a failed write too, whose error waits for it
         if lost := [offset for offset, own in self.records.items() if not data.startswith(own, offset)]:
             self.wrong(f"its records at {lost} are overwritten, in a file of {len(data)} bytes")
             self.records.clear()
