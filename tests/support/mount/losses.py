@@ -1,4 +1,4 @@
-"""The model of what the programs of `residents.py` may lose on a client: the table in docs/reference/clients.md.
+"""Models what the programs of `residents.py` may lose on a client: the table in docs/reference/clients.md.
 
 `failovers.py` and `tests/mount/clients/test_failover.py` judge by it.
 """
