@@ -2,7 +2,7 @@
 
 nginx and a service with an environment file are set up by that page's own commands. Traefik's file provider,
 watchdog and chokidar watch beside them, all as www-data. No request may fail, and each change of another
-member must arrive. Needs what `tools/stress boot` needs, and a statically linked `traefik` on the PATH.
+member must arrive. Needs what `tools/stress boot` needs, and `micromamba` or a static `traefik`.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from contextlib import closing
 
 from tests.support.mount.mounting import ROOT
 from tests.support.waiting import wait_for
+from tools.harness.conda import installed
 from tools.stress_runs.boot import UNIT, passes
 from tools.stress_runs.container import PACKAGES, Container, add_root_arguments, prepare_root
 
@@ -220,8 +221,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    if not (traefik := shutil.which("traefik")):
-        arguments.parser.error("this needs traefik on the PATH; conda-forge has it")
+    traefik = shutil.which("traefik") or installed("traefik", "3.7.1")
     prepare_root(arguments, f"{PACKAGES},nginx,nodejs,node-chokidar,python3-watchdog")
 
     def services(box: Container) -> None:
