@@ -1,6 +1,6 @@
 """Months of use in an hour: a seeded run on real mounts of its own, on small disks, against a model.
 
-    tools/stress life [--minutes 5 | --rounds N | --crashes N] [--seed N] [--nodes 3] [--clients N]
+    tools/stress life [--minutes 60 | --rounds N | --crashes N] [--seed N] [--nodes 3] [--clients 1]
                       [--mode wsync|nowsync|mixed] [--episodes NAME,...] [--without NAME,...]
                       [--iroh] [--wheel FILE] [--json FILE]
 
@@ -22,15 +22,24 @@ from aspenfs.cluster.tunnel import sockets
 from tests.support.mount.clusters import MODES
 from tests.support.mount.networks import namespaces_work, without_mounts
 from tests.support.mount.releases import Release
+from tests.support.object_store.isolation import isolate_from_aws
 from tools.harness.figures import print_table, print_values, save
-from tools.stress_runs.life_episodes.run import EPISODES, NEED_KEEPER, SNAPSHOT, Life, Report, possible
+from tools.stress_runs.life_episodes.run import (
+    EPISODES,
+    NEED_KEEPER,
+    NEED_OUTSIDE,
+    SNAPSHOT,
+    Life,
+    Report,
+    possible,
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     listing = "\n".join(f"  {name:14} {episode.__doc__}" for name, episode in EPISODES.items())
     parser.epilog = f"episodes:\n{listing}"
     length = parser.add_mutually_exclusive_group()
-    length.add_argument("--minutes", type=float, default=5, help="no episode begins later (default: 5)")
+    length.add_argument("--minutes", type=float, default=60, help="no episode begins later")
     length.add_argument(
         "--rounds", type=int, help="in place of a time: so many rounds of all chosen episodes"
     )
@@ -42,7 +51,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--nodes", type=int, choices=[1, 3, 5], default=3)
     parser.add_argument(
-        "--clients", type=int, choices=range(9), default=0, metavar="N", help="client mounts among the hosts"
+        "--clients",
+        type=int,
+        choices=range(9),
+        metavar="N",
+        help="client mounts (default: 1; none with --wheel)",
     )
     parser.add_argument(
         "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
@@ -61,6 +74,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     parser = arguments.parser
     episodes = arguments.episodes or (set(EPISODES) if arguments.crashes is None else NEED_KEEPER)
+    if arguments.clients is None:
+        arguments.clients = 0 if arguments.wheel else 1
+    if arguments.wheel:
+        episodes -= NEED_OUTSIDE
     chosen = possible(episodes - arguments.without, arguments.nodes, arguments.clients, iroh=arguments.iroh)
     if not chosen:
         parser.error("no episode is left for these hosts; choose others, or --nodes 3, --clients 1 or --iroh")
@@ -72,7 +89,7 @@ def run(arguments: argparse.Namespace) -> int:
         chosen = [name for name in chosen if name not in NEED_KEEPER]
         if not chosen:
             parser.error("that release has no keeper; choose other episodes")
-    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/state_machine/snapshots.py").exists():
+    if arguments.wheel and not zipfile.Path(arguments.wheel, "aspenfs/features/snapshots/").exists():
         chosen = [name for name in chosen if name != SNAPSHOT]
         if not chosen:
             parser.error("that release has no snapshots; choose other episodes")
@@ -82,7 +99,11 @@ def run(arguments: argparse.Namespace) -> int:
         parser.error("it mounts disks and makes network namespaces; run it as root")
     if arguments.iroh and not (sockets.is_installed() and namespaces_work()):
         parser.error("--iroh needs network namespaces, and the extra aspenfs[iroh] in .venv")
-    enter_own_namespace(offline=arguments.iroh)
+    outside = NEED_OUTSIDE.intersection(chosen)
+    if outside and (os.environ.get("ASPEN_TEST_NETWORK") == "proxy" or not namespaces_work()):
+        parser.error(f"some episodes need network namespaces; add --without {','.join(sorted(outside))}")
+    enter_own_namespace(offline=arguments.iroh or bool(outside))
+    isolate_from_aws()
     say = partial(print, flush=True)
     say(f"seed {arguments.seed}")
     release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
@@ -118,7 +139,7 @@ def enter_own_namespace(*, offline: bool) -> None:
     """Starts the program anew in a mount namespace of its own, where that is allowed.
 
     Another program's new namespace would copy the mounts, and keep their daemons alive after umount.
-    `offline` adds an empty network namespace, so that a restored backup cannot run Iroh in the machine's.
+    `offline` adds an empty network namespace, for the outside servers and a restored backup that runs Iroh.
     """
     if "ASPEN_STRESS_INSIDE" not in os.environ and namespaces_work():
         script = f'{without_mounts()}; ASPEN_STRESS_INSIDE=1 exec "$@"'

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.mount import forking, releases
 from tests.support.sizes import long_only, sized
-from tools.stress_runs.life_episodes.run import EPISODES, NEED_CLIENTS, NEED_IROH, Life
+from tools.stress_runs.life_episodes.run import EPISODES, NEED_CLIENTS, NEED_IROH, NEED_OUTSIDE, Life
 
 SEED = 4
 SLOW = {"trickle", "idle", "rotate", "fill", "handover", "crash"}  # each takes up to a minute by itself
@@ -15,9 +15,17 @@ SLOW = {"trickle", "idle", "rotate", "fill", "handover", "crash"}  # each takes 
 @pytest.mark.timeout(900)  # the episode that is under way at the end is finished
 def test_ordinary_use_on_three_nodes_finds_nothing() -> None:
     """A slow machine has fewer episodes in that time."""
-    report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=sized(12, long=60))
+    report = Life(SEED, mode="mixed", say=print).run(
+        EPISODES.keys() - SLOW - NEED_OUTSIDE, seconds=sized(12, long=60)
+    )
     assert report.episodes
     assert report.findings == []
+
+
+def test_a_cluster_that_fails_is_a_finding_and_the_run_goes_on(monkeypatch) -> None:
+    monkeypatch.setattr(Life, "_begin_cluster", lambda _: 1 / 0)
+    report = Life(SEED).run({"burst", "check"}, rounds=1)
+    assert [finding.text.split(",")[0] for finding in report.findings] == ["ZeroDivisionError in _play"] * 2
 
 
 @long_only

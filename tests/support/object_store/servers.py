@@ -33,23 +33,24 @@ def program(name: str) -> str:
     return found
 
 
-def _held_port() -> socket.socket:
+def _held_port(host: str) -> socket.socket:
     """Keeps a port from other tests, also while the server is stopped. The server can still listen on it."""
     holder = socket.socket()
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("127.0.0.1", 0))
+    holder.bind((host, 0))
     return holder
 
 
 class Server(ABC):
     """A store with the bucket BUCKET, running inside a `with` block. It keeps its data across `stop`."""
 
-    def __init__(self) -> None:
+    def __init__(self, host: str = "127.0.0.1") -> None:
+        self._host = host
         self.directory = Path(tempfile.mkdtemp(prefix="aspen-s3-"))
-        self._holders = [_held_port() for _ in range(8)]
+        self._holders = [_held_port(host) for _ in range(8)]
         self._ports = [holder.getsockname()[1] for holder in self._holders]
         self.port: int = self._ports[0]
-        self.endpoint = f"http://127.0.0.1:{self.port}"
+        self.endpoint = f"http://{host}:{self.port}"
         self.environment = {**LOGIN, "AWS_ENDPOINT_URL": self.endpoint, "AWS_EC2_METADATA_DISABLED": "true"}
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -133,8 +134,8 @@ class SeaweedFS(Server):
             "-logtostderr=true",
             "server",
             "-dir=.",
-            "-ip=127.0.0.1",
-            "-ip.bind=127.0.0.1",
+            f"-ip={self._host}",
+            f"-ip.bind={self._host}",
             "-master.telemetry=false",
             "-master.peers=none",
             "-master.volumeSizeLimitMB=1024",
@@ -158,7 +159,7 @@ class Rclone(Server):
             "serve",
             "s3",
             "data",
-            f"--addr=127.0.0.1:{self.port}",
+            f"--addr={self._host}:{self.port}",
             f"--auth-key={ACCESS_KEY},{SECRET_KEY}",
         ]
 

@@ -21,6 +21,7 @@ from tools.stress_runs.life_episodes import (
     administration,
     failovers,
     files,
+    integrations,
     programs,
     services,
     snapshots,
@@ -51,6 +52,8 @@ USE: Final = _by_name(
     services.queue,
     services.rotate,
     services.fill,
+    integrations.hooks,
+    integrations.http,
 )
 NEED_CLIENTS: Final = _by_name(
     failovers.client_restart,
@@ -69,12 +72,16 @@ ADMINISTRATION: Final = _by_name(
     takeovers.handover,
     takeovers.crash,
     takeovers.tunnel,
+    integrations.move,
+    integrations.outage,
     *NEED_CLIENTS.values(),
 )
 SNAPSHOT: Final = snapshots.snapshot.__name__
 EPISODES: Final = USE | _by_name(snapshots.snapshot) | ADMINISTRATION
 NEED_THREE_NODES: Final = frozenset({"partition", "replace", "failover", "tunnel"})
 NEED_IROH: Final = frozenset({"tunnel", "client_tunnel"})
+NEED_STORE: Final = frozenset({"move", "outage"})  # with one of them, the data is in the object store
+NEED_OUTSIDE: Final = NEED_STORE | {"hooks", "http"}  # these need a network namespace of the run's own
 NEED_KEEPER: Final = frozenset({"handover", "crash"})
 
 
@@ -97,7 +104,7 @@ class Report(NamedTuple):
 def possible(chosen: Collection[str], nodes: int, clients: int, *, iroh: bool) -> list[str]:
     """Gives those of the chosen episodes that a cluster with so many nodes and clients can have."""
     impossible = {*(() if nodes >= 3 else NEED_THREE_NODES), *(() if clients else NEED_CLIENTS)}
-    impossible.update(() if iroh else NEED_IROH)
+    impossible.update(NEED_OUTSIDE if iroh else NEED_IROH)
     return [name for name in EPISODES if name in chosen and name not in impossible]
 
 
@@ -136,6 +143,7 @@ class Life:
         self._modes = [mode] if mode else [one for one in MODES if nodes > 1 or one != "mixed"]
         self._clients, self._iroh = clients, iroh
         self._world: World | None = None
+        self._chosen: list[str] = []
         self._clusters, self._step, self._episode, self._mode = 0, 0, "", ""
         self._findings: list[Finding] = []
         self._counts: Counter[str] = Counter()
@@ -152,7 +160,7 @@ class Life:
         begun = time.monotonic()
         durations: dict[str, list[float]] = {}
         try:
-            names = possible(chosen, self._nodes, self._clients, iroh=self._iroh)
+            names = self._chosen = possible(chosen, self._nodes, self._clients, iroh=self._iroh)
             for step, name in enumerate(schedule(self._seed, names, rounds), 1):
                 started = time.monotonic()
                 if started - begun >= seconds or self._counts[takeovers.CRASHES] >= crashes:
@@ -179,7 +187,9 @@ class Life:
             world.compare(rng.choice(world.hosts))
             world.read_logs()
         except Exception as error:  # whatever an episode did not expect is a finding
-            frames = [one for one in traceback.extract_tb(error.__traceback__) if "/life/" in one.filename]
+            frames = [
+                one for one in traceback.extract_tb(error.__traceback__) if "/life_episodes/" in one.filename
+            ]
             self._report(f"{type(error).__name__} in {frames[-1].name}, line {frames[-1].lineno}: {error}")
             if self._world is not None:
                 self._world.read_logs()
@@ -192,7 +202,8 @@ class Life:
         self._world = World(
             self._nodes, self._mode, self._release, self._report, self._counts, self._clients, iroh=self._iroh
         )
-        self._world.start()
+        chosen = set(self._chosen)
+        self._world.start(outside=bool(chosen & NEED_OUTSIDE), on_store=bool(chosen & NEED_STORE))
         return self._world
 
     def _end_cluster(self) -> None:

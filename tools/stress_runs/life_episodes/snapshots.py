@@ -21,6 +21,7 @@ def snapshot(world: World, rng: random.Random) -> None:
         world.keep(writer, path, rng.randbytes(int(2 ** rng.uniform(8, 17))))
     rng.choice(world.nodes).aspen("snapshot", "create", name)
     world.snapshots[name] = world.copy_of_models()
+    world.commits_then[name] = list(world.commits)
     world.counts["snapshots taken"] += 1
     world.keep(rng.choice(world.hosts), paths[0], rng.randbytes(2000))
     world.discard(rng.choice(world.hosts), paths[1])

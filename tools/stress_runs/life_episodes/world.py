@@ -2,7 +2,7 @@
 
 Belongs here: the nodes on their small disks, the model of every tree, the comparison of both, the logs.
 Not here: the episodes (`files.py`, `programs.py`, `services.py`, `administration.py`,
-`takeovers.py`, `failovers.py`, `snapshots.py`), their order (`run.py`).
+`takeovers.py`, `failovers.py`, `snapshots.py`, `integrations.py`), their order (`run.py`).
 
 An episode leaves lasting data only through the model. Everything else goes into a `scratch` directory.
 """
@@ -33,7 +33,9 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import BIN, Mount
 from tests.support.mount.networks import IrohNetwork, usable_network
 from tests.support.mount.releases import Release
+from tests.support.object_store.servers import BUCKET
 from tests.support.waiting import wait_for
+from tools.stress_runs.life_episodes.outside import Outside
 
 DISK_BYTES: Final = (
     1 << 30
@@ -62,6 +64,8 @@ class GitFailed(Broken):
 class World:
     """A cluster and its model. Close it, whatever happens."""
 
+    outside: Outside  # if it was started with them
+
     def __init__(
         self,
         nodes: int,
@@ -85,18 +89,30 @@ class World:
         self.workers = [Model() for _ in range(WORKERS)]  # of the processes of `load.py`
         self.documents = Model()
         self.snapshots: dict[str, Model] = {}  # by name
+        self.commits_then: dict[str, list[str]] = {}  # by the name of the snapshot
         self.shares: list[str] = []
+        self.token = ""  # root's
+        self.orders: list[str] = []  # what the hooks must deliver
         self.secrets: dict[str, str] = {}
         self.messages: list[str] = []
         self.commits: list[str] = []  # of the branch main of REPOSITORY, newest first
         self.disks: list[SmallDisk] = []
         self._explained: list[str] = []
+        self._servers = contextlib.ExitStack()
 
-    def start(self) -> None:
+    def start(self, *, outside: bool, on_store: bool) -> None:
+        """`outside` starts the servers of `outside.py`, and `on_store` puts the data into their bucket."""
+        if outside:
+            self.outside = Outside(self.cluster.network, self._servers)
+            for node in self.nodes:
+                node.options = f"{node.options},{self.outside.options}".lstrip(",")
+                node.environment |= self.outside.store.environment
         for node in self.nodes:
             self.disks.append(SmallDisk(node, DISK_BYTES))
             self.install(node)
         self.cluster.start()
+        if on_store:
+            self.nodes[0].aspen("chunks", "move", f"s3://{BUCKET}/first")
         self.nodes[0].sh("mkdir files/shared kv/shared files/home kv/config; sync files")
         self.documents.names.update({"files/home": Directory(), "kv/config": Directory()})
         if self.clients:
@@ -112,7 +128,7 @@ class World:
             self.release.used_by(mount)
 
     def close(self) -> None:
-        with self.cluster, contextlib.ExitStack() as stack:
+        with self._servers, self.cluster, contextlib.ExitStack() as stack:
             for host in self.clients:
                 stack.callback(host.close)
 
@@ -178,6 +194,7 @@ class World:
         if not self.shares:
             made = json.loads(node.aspen("secrets", "init", "--shares", "1", "--threshold", "1", "--json"))
             self.shares = next(value for value in made.values() if isinstance(value, list))
+            self.token = made["root_token"]
             for other in self.nodes:
                 self.unseal(other)
 
@@ -226,6 +243,9 @@ class World:
                 identified(model, None, look(top / name))
             except Damaged as error:
                 raise Broken(f"the snapshot {name} on {mount} is not what was taken: {error}") from error
+            if self.commits_then[name] and mount not in self.clients:
+                commits = git(top / name / REPOSITORY, "rev-list", "main").split()
+                self.expect(f"the commits in the snapshot {name}", commits, self.commits_then[name])
             self.counts["snapshots compared"] += 1
 
     @staticmethod
