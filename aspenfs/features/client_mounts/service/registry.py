@@ -250,10 +250,12 @@ class Registry:
             await self._remove(clients[at : at + CLIENTS_AT_ONCE], by)
         return clients
 
-    async def _remove(self, clients: Sequence[str], by: CallerCredentials, export: str = "") -> None:
+    async def _remove(
+        self, clients: Sequence[str], by: CallerCredentials, export: str = "", *, keeps_names: bool = False
+    ) -> None:
         """Deletes clients with their tokens, and `export` with its policy, in one transaction.
 
-        Raises Conflict if one of them changes meanwhile.
+        With `keeps_names` only the tokens go. Raises Conflict if one of them changes meanwhile.
         """
         opened, storage = await self._opened(), await self._storage()
         rows, policy = [_CLIENTS + client for client in clients], f"{POLICIES}export-{export}"
@@ -267,7 +269,7 @@ class Registry:
             requests.append((SecretsOperation.DELETE, _policy_path(export), {}))
         async with joint_requests(self._secrets, by, *requests):
             tokens = [await opened.tokens.rows.by_accessor(one) for one in accessors]
-            commit = with_system_rows(opened, (dict.fromkeys(every), expected))
+            commit = with_system_rows(opened, ({} if keeps_names else dict.fromkeys(every), expected))
             await opened.tokens.rows.revoke(*(token.id for token in tokens if token), commit=commit)
 
     # --- clients ---
@@ -332,7 +334,8 @@ class Registry:
             raise errors.NotFound(f"there is no client {client}: `aspen client list` shows those that exist")
         (export, accessor), tokens = _client_row(entry.value), opened.tokens.rows
         if not overlap_s or await tokens.by_accessor(accessor) is None:
-            await self._remove([client], by)
+            await self.require(export)
+            await self._remove([client], by, keeps_names=True)  # so a rotation that fails can be repeated
             return export, await self.add(export, client, ttl_s, by)
         first, *later = _accessors(entry.value)
         replaced = [first, *[one for one in later if await tokens.by_accessor(one)]]

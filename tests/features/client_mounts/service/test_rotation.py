@@ -55,3 +55,13 @@ async def test_a_refused_rotation_leaves_no_token():
     with pytest.raises(errors.NotFound):
         await registry.rotate("other", 60, 1, ROOT)
     assert secrets.core.opened().tokens.rows.accessors() == before
+
+
+@in_trio
+async def test_a_rotation_that_fails_after_its_revocation_can_be_repeated():
+    registry, grants = await rotated_twice(secrets := await Secrets().init())
+    with pytest.raises(errors.InvalidArgument):
+        await registry.rotate("c", -1, 0, ROOT)
+    assert await valid(secrets, grants) == [False] * 3
+    _, auth = await registry.rotate("c", 3600, 0, ROOT)
+    assert (await registry.check(auth["client_token"], "web", "")).client == "c"
