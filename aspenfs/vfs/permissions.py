@@ -33,6 +33,11 @@ def access_of(flags: int) -> int:
     return _OPEN_ACCESS.get(flags & os.O_ACCMODE, os.R_OK | os.W_OK) | (os.W_OK if flags & os.O_TRUNC else 0)
 
 
+def maker_of(caller: Caller) -> bytes:
+    """Returns the record of a client's user for a new inode. The kernel's callers have no such field."""
+    return getattr(caller, "maker", b"")
+
+
 def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: bool) -> None:
     """Checks a create that found the file already made by another node.
 
@@ -42,7 +47,7 @@ def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: b
     """
     may_open = LocalUser.of(caller.uid, caller.gid).may(access_of(flags), attr.mode, attr.uid, attr.gid)
     owns = owners_shown and caller.uid == attr.uid and may_open
-    if (caller.uid and not owns) or getattr(caller, "maker", False):
+    if (caller.uid and not owns) or maker_of(caller):
         raise errors.Stale(f"inode {attr.ino} was created by another node")
 
 

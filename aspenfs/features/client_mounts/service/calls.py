@@ -291,17 +291,8 @@ class ClientCall:
         if files.volume.delegations.nowsync and not files.store.alone:
             await files.gate.sync()
 
-    async def _marked(self, parent: Known, attr: Attr) -> Attr:
-        """Records the maker of a new inode of files/. A key is created together with that record."""
-        if not self._user.maker or parent.path.tree != FILES or self._call.name == "link":
-            return attr
-        with suppress(errors.NotFound, errors.Stale):  # it is removed already
-            attr = await self._member.files.set_maker(attr.ino, self._user.maker)
-            self._announce(FILES, attr.ino, data=False)
-        return attr
-
     async def _made(self, parent: Known, attr: Attr) -> None:
-        self._give(parent, await self._marked(parent, attr))
+        self._give(parent, attr)
         await self._commit()
         await self._give_again(parent)
 
@@ -597,6 +588,8 @@ class ClientCall:
         if not (is_again and self._user.owns(attr)):
             await self._check(known, attr, access_of(flags))
         with self._session.opening():
+            if is_again and known.path.tree == FILES:
+                await self._member.files.tree.orphans.hold_anew(known.ino)
             try:
                 target = await tree.open(known.ino, flags, self._user)
             finally:
@@ -663,12 +656,6 @@ class ClientCall:
             else:
                 create = partial(tree.create, parent.ino, name, mode, flags, self._user)
                 attr, target = await self._change(create, (parent, name))
-            try:
-                attr = await self._marked(parent, attr)
-            except BaseException:
-                with trio.CancelScope(shield=True):
-                    await target.release()
-                raise
         await self._add(self._give(parent, attr), handle, flags, target, is_changed=True)
         if flags & os.O_TRUNC:  # the file may have existed
             self._announce(parent.path.tree, attr.ino, data=True)

@@ -3,9 +3,8 @@
 Clients of the same name show that *maker* as the owner. It gives no right on a member.
 
 In such an export, only a call that makes an inode carries its user. The member stores `UID:GID@CLIENT` as the
-extended attribute `trusted.aspen.maker` before it answers, which takes a second commit, or as a key's
-attribute `maker`. While the export's user owns the inode, entries for clients of that name have those ids,
-inverted.
+extended attribute `trusted.aspen.maker`, or as a key's attribute `maker`, in the creating transaction. While
+the export's user owns the inode, entries for clients of that name have those ids, inverted.
 """
 
 import re

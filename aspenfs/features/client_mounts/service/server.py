@@ -23,7 +23,7 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.client_mounts.core import key_proof, protocol
 from aspenfs.features.client_mounts.core.credentials import ADDRESSES_MAX
-from aspenfs.features.client_mounts.core.export import check_name
+from aspenfs.features.client_mounts.core.export import FILES, check_name
 from aspenfs.features.client_mounts.core.protocol import (
     SESSION_S,
     Attach,
@@ -452,6 +452,10 @@ class ClientServer:
             with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client then has none
                 await session.commit(opened, synced, uploads=False)
                 await self._receipts.keep(session.name, Receipt(tuple(session.outcomes), tuple(synced)))
+        if has_grace and session.may_reclaim:
+            inos = {one.ino for one in opened.values() if one.path.tree == FILES}
+            with trio.move_on_after(_ENDING_S), suppress(errors.AspenError):  # its client then gets ESTALE
+                await self.member.files.tree.orphans.park(inos, int(SESSION_S * 1000))
         await session.close(opened.values())
         self._endings.pop(session).set()
 

@@ -25,6 +25,7 @@ from aspenfs.features.files.core.layout import (
     I64,
     IN_TRASH,
     INODE,
+    MAKER,
     MODE,
     MTIME,
     NLINK,
@@ -159,19 +160,20 @@ class Namespace:
         rdev: int = 0,
         target: bytes = b"",
         ino: int = 0,
+        maker: bytes = b"",
     ) -> tuple[int, Inode]:
         """Creates an inode of any type under a new name, and returns its number and fields. Raises
         AlreadyExists if the name is taken.
 
         `mode` includes the type bits. `ino` is a never used inode number, or 0 to allocate one. In a
         set-group-ID directory the inode gets the directory's group, and a subdirectory also gets the bit
-        (mkdir(2), inode(7)).
+        (mkdir(2), inode(7)). `maker` is the value of the extended attribute MAKER, if it gets one.
         """
         ino = ino or await self.volume.new_id()
         await self.refresh(parent)
         retry = Retry()
         while retry.attempt():
-            inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino)
+            inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino, maker)
             result = await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))
             if result.succeeded:
                 return ino, inode
@@ -186,13 +188,14 @@ class Namespace:
         rdev: int,
         target: bytes,
         ino: int,
+        maker: bytes,
     ) -> tuple[Inode, Sequence[Compare], Sequence[Operation]]:
         """Returns a new inode, and the compares and operations that create it."""
         check_name_length(name)
         if len(target) > SYMLINK_BYTES_MAX:
             raise errors.NameTooLong(f"a symbolic link's target has at most {SYMLINK_BYTES_MAX} bytes")
         name_key, parent_key = dirent_key(parent, name), inode_key(parent)
-        compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
+        compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
         if self.store.get(name_key) is not None:
             raise errors.AlreadyExists(name)
         now = self.volume.now()
@@ -214,10 +217,10 @@ class Namespace:
         return Inode(*fields), (absent(name_key), *compares), then
 
     def inheritance(
-        self, parent: int, ino: int, mode: int, gid: int
+        self, parent: int, ino: int, mode: int, gid: int, maker: bytes = b""
     ) -> tuple[list[Compare], int, int, int, list[Operation]]:
         """Computes what a new inode inherits from `parent`. Returns the compares that keep the result valid,
-        the mode, the group, the quota, and the operations that store its ACLs.
+        the mode, the group, the quota, and the operations that store its ACLs and its `maker`.
         """
         key = inode_key(parent)
         above = self.volume.directory(parent)
@@ -237,6 +240,8 @@ class Namespace:
             compares.append(compare_mod_revision(xattr_key(parent, acl.DEFAULT), EQUAL, revision))
             if default is not None:
                 mode, inherited = self._inherit(default.value, ino, mode, directory)
+        if maker:
+            inherited.append(put(xattr_key(ino, MAKER), maker))
         return compares, mode, gid, above.quota, inherited
 
     @staticmethod
@@ -250,13 +255,15 @@ class Namespace:
             operations.append(put(xattr_key(ino, acl.DEFAULT), default))
         return mode, operations
 
-    async def make_unnamed(self, parent: int, mode: int, uid: int, gid: int, ino: int) -> Inode:
+    async def make_unnamed(
+        self, parent: int, mode: int, uid: int, gid: int, ino: int, maker: bytes = b""
+    ) -> Inode:
         """Creates a regular file without a name, for O_TMPFILE. It starts as an orphan that the caller has
         open, and inherits group and ACL from `parent`. Raises NotFound if `parent` is gone.
         """
         retry = Retry()
         while retry.attempt():
-            compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
+            compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
             now = self.volume.now()
             flags = HAS_XATTRS if inherited else 0
             inode = Inode(0, 0, 0, now, now, now, now, mode_now, uid, gid_now, 0, quota, FORMAT, flags)

@@ -12,12 +12,14 @@ cluster the inode always becomes an orphan first, and these rules delete it (doc
    revision. The deleting transaction compares all that.
 4. A node's hold rows are attached to its session's lease. A node whose session has ended may lose its
    orphans.
+5. When a client mount changes members, the former *parks* its open orphans: it writes hold rows that belong
+   to no node, with a short lease. The next one holds them anew, if their deletion has not begun.
 
 Sessions are in `session.py`, unlinking in `namespace.py`.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -61,6 +63,7 @@ from aspenfs.state_machine.types import (
 GRACE_ROUNDS: Final = 2  # during which an orphan may be opened by its old name
 ADOPTION_ROUNDS: Final = 20  # between two searches for abandoned orphans
 BATCH: Final = 39  # orphans that one transaction ends: as many as fit with three operations each
+_NO_NODE: Final = 0  # in the hold row of a parked orphan
 
 
 class Orphans:
@@ -184,6 +187,32 @@ class Orphans:
         for key, row in self.store.scan(ORPHAN_PREFIX, prefix_end(ORPHAN_PREFIX)):
             if row.create_revision < PROVISIONAL:
                 yield int.from_bytes(key[3:11], "big"), row
+
+    # --- files that change nodes ---
+
+    async def park(self, inos: Iterable[int], ttl_ms: int) -> None:
+        """Keeps the orphans among these open inodes for `ttl_ms`, even if this node stops."""
+        if found := [ino for ino in inos if self.may_open(ino)]:
+            lease = await self.store.lease_grant(ttl_ms)
+            holds = [put(hold_key(ino, _NO_NODE), b"", lease) for ino in found]
+            for at in range(0, len(holds), HOLDS_A_STEP):
+                await self.volume.txn([], holds[at : at + HOLDS_A_STEP])
+
+    async def hold_anew(self, ino: int) -> None:
+        """Lets this node open an orphan that it has given up, if that is still whole. Open it at once."""
+        key, session = orphan_key(ino), self.session
+        if self.store.get(key) is None or self.may_open(ino) or not session.created:
+            return
+        self._letting_go.discard(ino)
+        try:
+            compares = [session.is_ours, compare_value(key, EQUAL, ORPHAN_LIVE)]
+            result = await self.volume.txn(compares, session.holds([ino], session.lease))
+            if result.succeeded and (row := self.store.get(key)) is not None:
+                self.openable[ino] = row.create_revision
+                self.held.add(ino)
+                self.to_delete.pop(ino, None)
+        finally:  # the row may exist, whatever the outcome
+            (self._letting_go.discard if ino in self.held else self._letting_go.add)(ino)
 
     # --- maintenance ---
 

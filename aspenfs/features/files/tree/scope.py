@@ -10,10 +10,9 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.tree.tree import FilesTree, is_atime_only
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.scopes import ExportedPath
-from aspenfs.vfs.tree import Attr, Invalidation, Step
+from aspenfs.vfs.tree import Invalidation, Step
 
 _DEPTH_MAX: Final = 4096  # of directories below an exported one; each call walks them
-_MAKER: Final = b"trusted.aspen.maker"
 
 
 class FilesScope:
@@ -79,12 +78,8 @@ class FilesScope:
 
     def maker_of(self, ino: int) -> bytes:
         """Returns the record of the client's user who has made an inode, or nothing."""
-        row = self._store.get(layout.xattr_key(ino, _MAKER))
+        row = self._store.get(layout.xattr_key(ino, layout.MAKER))
         return b"" if row is None else row.value
-
-    async def set_maker(self, ino: int, record: bytes) -> Attr:
-        await self.tree.setxattr(ino, _MAKER, record)
-        return await self.tree.getattr(ino)
 
     async def is_all_committed(self) -> bool:
         """Whether no other node has `nowsync` and a delegation, and so changes that are not in the log."""

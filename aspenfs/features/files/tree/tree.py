@@ -37,7 +37,7 @@ from aspenfs.state_machine.types import Event, Record
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group
+from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group, maker_of
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Step, Tree, Usage
 
 INODES_MAX: Final = (1 << 48) - 1
@@ -270,7 +270,9 @@ class FilesTree(Tree):
         handle = self.open_files.new_handle(ino, flags, caller)  # first: another node may unlink it at once
         self.removers.note_writer(ino, caller)
         try:
-            _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
+            _, inode = await self.names.make(
+                parent, name, mode, caller.uid, caller.gid, ino=ino, maker=maker_of(caller)
+            )
             await self.gate.leave(ino, close_follows=closes_later(flags), parent=parent)
         except BaseException:
             self.open_files.released(handle)
@@ -283,7 +285,7 @@ class FilesTree(Tree):
         handle = self.open_files.new_handle(ino, flags, caller)
         try:
             mode = stat.S_IFREG | mode & 0o7777
-            inode = await self.names.make_unnamed(parent, mode, caller.uid, caller.gid, ino)
+            inode = await self.names.make_unnamed(parent, mode, caller.uid, caller.gid, ino, maker_of(caller))
         except BaseException:
             self.open_files.released(handle)
             raise
@@ -305,7 +307,9 @@ class FilesTree(Tree):
         self, parent: int, name: bytes, mode: int, caller: Caller, *, rdev: int = 0, target: bytes = b""
     ) -> Attr:
         await self.gate.enter()
-        ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, rdev, target)
+        ino, inode = await self.names.make(
+            parent, name, mode, caller.uid, caller.gid, rdev, target, maker=maker_of(caller)
+        )
         self.removers.note_writer(ino, caller)
         await self.gate.leave(parent)
         return self.stats.after_change(ino, inode)
