@@ -28,15 +28,27 @@ def is_making_name(thread: int) -> bool:
     bind(2) is about to make (`filename_create` in fs/namei.c). The request does not show that; the thread's
     kernel stack does, to root. Returns False if the stack cannot be read.
     """
+    stack = _stack_of(thread)
+    return b"filename_create" in stack and b"link_path_walk" not in stack
+
+
+def is_passing_through(thread: int) -> bool:
+    """Whether a thread waits for the LOOKUP of a name that is not the last of its path, for which every call
+    would have used a cached one. Returns False if the stack cannot be read.
+    """
+    return b"link_path_walk" in _stack_of(thread)
+
+
+def _stack_of(thread: int) -> bytes:
     for _ in range(_STACK_READS_MAX):
         try:
             stack = Path(f"/proc/{thread}/stack").read_bytes()
         except OSError:
             break
         if b"fuse_" in stack:
-            return b"filename_create" in stack and b"link_path_walk" not in stack
+            return stack
         os.sched_yield()
-    return False
+    return b""
 
 
 def is_only_looking(thread: int) -> bool:
