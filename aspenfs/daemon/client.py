@@ -119,7 +119,7 @@ class Client:
     async def _serve(self, progress: MountCallbacks) -> None:
         options, takeover, filesystem, link = self._options, self._takeover, self._filesystem, self._link
         remote = self._remote = self._add_trees(await self._first_export())
-        self._outage = remote.cache.outage = ClientOutageReads(remote)
+        self._outage = remote.cache.outage = ClientOutageReads(remote, options.mountpoint)
         self._warnings.append(self._outage.warnings)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._tasks.run)

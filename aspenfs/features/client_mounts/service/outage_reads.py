@@ -6,6 +6,7 @@ from the last time at which all kept answers were true, so it bounds their age.
 
 import logging
 import math
+import os
 import time
 from collections.abc import Awaitable
 from typing import Final
@@ -30,7 +31,8 @@ _FIRST: Final = {"listing": 0, "lookup": 1, "getattr": 2}  # their answers save 
 class ClientOutageReads:
     """Implements `tree.cache.ClientOutage`."""
 
-    def __init__(self, remote: RemoteExport) -> None:
+    def __init__(self, remote: RemoteExport, mountpoint: str) -> None:
+        self._mountpoint = os.path.join(os.fsencode(mountpoint), b"")
         self._remote, self._cache = remote, remote.cache
         self._polls, self._current_s = 0, -math.inf
         self._waiting: set[trio.CancelScope] = set()
@@ -88,7 +90,9 @@ class ClientOutageReads:
         confirmed_s, began_s = cache.confirmed_s, cache.now_s()
         if not self._remote.export.outage_s or self._has_begun or not self._remote.link.is_connected:
             return None
-        while due := [one for one in cache.answers if self._is_due(one) and one not in seen]:
+        while due := [
+            one for one in cache.answers if (self._is_due(one) or _is_new_link(one)) and one not in seen
+        ]:
             seen.update(due)
             for answer in sorted(due, key=lambda one: _FIRST.get(one.question.call, len(_FIRST))):
                 tree = self._remote.tables[answer.inode.table.tree][0]
@@ -96,6 +100,8 @@ class ClientOutageReads:
                 try:
                     if answer in cache.answers and self._is_due(answer):
                         await tree.refresh(answer.inode, answer.question)
+                    if _is_new_link(answer):
+                        await self._follow(tree, answer)
                 except errors.ClusterError:
                     return None
                 except (errors.NotFound, errors.Stale):
@@ -105,6 +111,29 @@ class ClientOutageReads:
                         cache.drop(answer)
         self._current_s = max(self._current_s, confirmed_s)
         return min(_REST_S_MIN + 4 * (cache.now_s() - began_s), _REST_S_MAX)
+
+    async def _follow(self, tree: RemoteTree, link: Answer) -> None:
+        """Looks up where a symbolic link leads. If a deploy has switched it, what was read below its former
+        target is then fetched below the new one.
+        """
+        table, ino, target = link.inode.table, link.inode.parent, link.value
+        if target.startswith(self._mountpoint):
+            (root, ino), target = self._remote.filesystem.inodes.root, target.removeprefix(self._mountpoint)
+            if root is not tree:
+                top, _, below = target.partition(b"/")
+                ino, target = tree.root, below if top == tree.name.encode() else b"/"
+        try:
+            if not target.startswith(b"/"):  # otherwise it leads out of this tree
+                for name in target.split(b"/"):
+                    if name == b"..":
+                        ino = table.stem_parents.get(ino) or table.find(ino).parent
+                    elif name not in (b"", b"."):
+                        ino = (await tree.lookup(ino, name)).ino
+                self._cache.set_child(link, table.find(ino))
+        except errors.AspenError as error:
+            if isinstance(error, errors.ClusterError):
+                raise
+        link.is_followed = True
 
     def _is_due(self, answer: Answer) -> bool:
         inode = answer.inode
@@ -130,3 +159,7 @@ class ClientOutageReads:
             return [(cause, f"{advice}; changes and revocations do not reach this host")]
         cause = "outage_reads: the duration has expired or the daemon was restarted, so reads fail"
         return [(cause, advice)] if self._has_begun else []
+
+
+def _is_new_link(answer: Answer) -> bool:
+    return answer.question.call == "readlink" and not (answer.is_void or answer.is_followed)

@@ -6,8 +6,8 @@ names and attributes. The export decides about the rest. All of it is in memory.
 
 Without `--cached-reads`, a LOOKUP is answered from the cache only if the kernel could have had the name
 itself, so that the open which follows has it checked. That excludes absent names, symbolic links and repeated
-walks. Below a writable path it also excludes mkdir(2), O_EXCL and their like, whose EEXIST must be current;
-only `/proc/PID/syscall` tells them apart.
+walks. Below a writable path it also excludes the last name of mkdir(2), O_EXCL and their like, whose EEXIST
+must be current; only `/proc/PID` tells them apart.
 """
 
 import math
@@ -60,7 +60,7 @@ class Content(NamedTuple):
 @dataclass(slots=True, eq=False)
 class Answer:
     """`stamp` is the inode's from before the call. A void answer only records that the question was asked.
-    `child` is the last inode that a name has led to.
+    `child` is the last inode that a name or a symbolic link has led to; `is_followed` is for the latter.
     """
 
     inode: RemoteInode
@@ -70,6 +70,7 @@ class Answer:
     is_void: bool = True
     child: RemoteInode | None = None
     size: int = 0
+    is_followed: bool = False
 
     @property
     def is_superseded(self) -> bool:
@@ -264,11 +265,14 @@ class ReadCache:
         if isinstance(value, Content) and value.attr is None:
             self._void(answer, None)
         elif isinstance(value, RemoteInode):
-            former, answer.child = answer.child, value
-            if former is not None and former is not value and self._outage_paths:
-                self._inherit(former, value)
+            self.set_child(answer, value)
         while self.size > KEPT_BYTES_MAX:
             self.drop(next(iter(self.answers)))
+
+    def set_child(self, answer: Answer, child: RemoteInode) -> None:
+        former, answer.child = answer.child, child
+        if former is not None and former is not child and self._outage_paths:
+            self._inherit(former, child)
 
     def _inherit(self, former: RemoteInode, inode: RemoteInode) -> None:
         """Has the questions about an inode asked about the one that has taken its name."""
