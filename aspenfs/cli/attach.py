@@ -6,6 +6,7 @@ import shlex
 import sys
 import time
 import zlib
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -103,6 +104,10 @@ def attach(
         click.echo(
             f"{options.mountpoint} was mounted already; it is connected, and these credentials are saved"
         )
+        if option_lists or subtree != "/":
+            click.echo(
+                "warning: it keeps its options and subtree; to change them, unmount it first", err=True
+            )
         return
     click.echo(f"the export {given.export} of {given.cluster} is mounted at {options.mountpoint}")
     if given.login is not None:
@@ -186,7 +191,12 @@ def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions)
     credentials_file.write(path, given)
     try:
         words = tuple(word for word in options.words if word != "bg")  # only a line that works is saved
-        mount.start(mount.check(replace(options, words=words)))
+        checked = mount.check(replace(options, words=words))
+        with suppress(OSError), os.scandir(checked.mountpoint) as entries:
+            if any(entries):
+                hidden = "its contents are hidden until you unmount it"
+                click.echo(f"warning: {checked.mountpoint} is not empty; {hidden}", err=True)
+        mount.start(checked)
     except (mount.Refused, errors.AspenError) as refusal:
         if former is None:
             path.unlink()

@@ -120,7 +120,7 @@ class ExportControl:
         if former is not None:
             await self._registry.put(export, former, _by(call))
             return {"export": export.described()}
-        client, _, _ = _client_settings(call)
+        client, _, _ = self._client_settings(call)
         await self._registry.check_unused(client)
         await self._registry.check_policy(name)
         began = await self._server.port.listen()  # first, since the port may be taken
@@ -158,19 +158,44 @@ class ExportControl:
 
     # --- clients ---
 
+    def _client_settings(self, call: Call) -> tuple[str, int, tuple[str, ...]]:
+        """Returns a new client's name, the TTL of its token, and the addresses that it is pinned to."""
+        client = check_name(call.params.get("client"), "a client")
+        ttl_s = call.params.get("ttl_s")
+        if type(ttl_s) is not int or ttl_s <= 0:
+            raise errors.InvalidArgument("ttl_s: a number of seconds is needed")
+        return client, ttl_s, self._pinned(call)
+
+    def _pinned(self, call: Call) -> tuple[str, ...]:
+        pinned = call.params.get("addresses") or []
+        if not isinstance(pinned, list) or len(pinned) > ADDRESSES_MAX:
+            raise errors.InvalidArgument(f"a client has {ADDRESSES_MAX} addresses at most")
+        found = [addresses.parse(str(address)) for address in pinned]
+        keys = {
+            addresses.parse(one, own=True).key
+            for some in self._server.port.addresses().values()
+            for one in some
+        }
+        for address in found:  # its host and port may be those of a NAT, which no member knows
+            if address.is_iroh and address.key not in keys:
+                raise errors.InvalidArgument(
+                    f"address {address}: no member has this Iroh key; `aspen member list` shows theirs"
+                )
+        return tuple(map(str, found))
+
     async def _add(self, call: Call) -> Mapping[str, Any]:
         await self._resources.store.barrier()
         return await self._line(check_name(call.params.get("name"), "an export"), call)
 
     async def _line(self, export: str, call: Call) -> dict[str, Any]:
-        client, ttl_s, _ = _client_settings(call)
+        client, ttl_s, _ = self._client_settings(call)
         await self._registry.require(export)
         began = await self._server.port.listen()
         auth = await self._registry.add(export, client, ttl_s, _by(call))
         return await self._described(export, auth, call) | {"began": began}
 
     async def _rotate(self, call: Call) -> Mapping[str, Any]:
-        (client, ttl_s, _), overlap_s = _client_settings(call), call.params.get("overlap_s", 0)
+        (client, ttl_s, _), overlap_s = self._client_settings(call), call.params.get("overlap_s", 0)
         if type(overlap_s) is not int or overlap_s < 0:
             raise errors.InvalidArgument("overlap_s: a number of seconds is needed")
         await self._resources.store.barrier()
@@ -180,7 +205,7 @@ class ExportControl:
         return await self._described(export, auth, call) | {"began": began, "export": export}
 
     async def _described(self, export: str, auth: Mapping[str, Any], call: Call) -> dict[str, Any]:
-        client, ttl_s, pinned = _client_settings(call)
+        client, ttl_s, pinned = self._client_settings(call)
         made = self._credentials(export, client, auth["client_token"], pinned)
         return {
             "is_capped": auth["lease_duration"] < ttl_s,
@@ -194,7 +219,7 @@ class ExportControl:
         }
 
     async def _public_line(self, call: Call) -> Mapping[str, Any]:
-        export, pinned = check_name(call.params.get("name"), "an export"), _pinned(call)
+        export, pinned = check_name(call.params.get("name"), "an export"), self._pinned(call)
         await self._resources.store.barrier()
         await self._registry.require(export)
         await self._server.port.listen()
@@ -307,19 +332,3 @@ def _with_cache(export: Export, call: Call, former: Export) -> Export:
 
 def _is_path(value: Any) -> bool:
     return isinstance(value, list) and [type(item) for item in value] == [bytes, bool]
-
-
-def _client_settings(call: Call) -> tuple[str, int, tuple[str, ...]]:
-    """Returns a new client's name, the TTL of its token, and the addresses that it is pinned to."""
-    client = check_name(call.params.get("client"), "a client")
-    ttl_s = call.params.get("ttl_s")
-    if type(ttl_s) is not int or ttl_s <= 0:
-        raise errors.InvalidArgument("ttl_s: a number of seconds is needed")
-    return client, ttl_s, _pinned(call)
-
-
-def _pinned(call: Call) -> tuple[str, ...]:
-    pinned = call.params.get("addresses") or []
-    if not isinstance(pinned, list) or len(pinned) > ADDRESSES_MAX:
-        raise errors.InvalidArgument(f"a client has {ADDRESSES_MAX} addresses at most")
-    return tuple(str(addresses.parse(str(address))) for address in pinned)
