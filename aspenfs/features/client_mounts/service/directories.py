@@ -33,8 +33,11 @@ class ExportedDirectories:
                 notify((Notice.MOVED, 0, path.id))
 
     def remove(self, notify: Notify) -> None:
-        self._clients = {path: rest for path, some in self._clients.items() if (rest := some - {notify})}
-        self.invalidate_all()
+        for clients in self._clients.values():
+            clients.discard(notify)
+        if not all(self._clients.values()):
+            self._clients = {path: clients for path, clients in self._clients.items() if clients}
+            self.invalidate_all()
 
     def warnings(self) -> list[ClusterProblem]:
         missing = sorted({str(path) for path, ino in self._inos.items() if not ino})

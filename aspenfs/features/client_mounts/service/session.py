@@ -135,7 +135,7 @@ class Session:
         if not self.is_admitted or self.is_narrowed_by(grant):
             return False
         old, new = self.grant.stored, grant.stored
-        if (old.owner, old.export.has_environment) != (new.owner, new.export.has_environment):
+        if old.export.has_environment != new.export.has_environment:
             return False  # it needs another tree of secrets
         self.revision = new.revision
         for handle, opened in self.handles.items():
