@@ -48,6 +48,7 @@ from aspenfs.daemon.status.document import NodeStatus
 from aspenfs.daemon.status.lost_changes import LostChanges
 from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.daemon.status.recent_events import RecentEvents
+from aspenfs.daemon.subtree import replace_removed_root
 from aspenfs.daemon.takeover import Takeover
 from aspenfs.daemon.tasks import BackgroundTasks, pause, stop_at_signals
 from aspenfs.daemon.trees import Trees
@@ -363,6 +364,7 @@ class Node:
                 log.info("state is open revision=%d", self.store.revision)
                 if options.subtree != "/":
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
+                    nursery.start_soon(replace_removed_root, self.filesystem, options.subtree)
                 if options.metrics is not None:
                     await self.listeners.open("metrics", partial(self._serve_metrics, nursery))
                 await self.front.start(

@@ -1,13 +1,17 @@
-"""A client's cache and its inotify watches outlast the moment in which an exported directory is missing."""
+"""Mounts, caches and inotify watches outlast the removal or replacement of what they show."""
 
+import os
 from contextlib import closing
 
 import pytest
 
+from tests.support.mount import losses
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import WAIT_S, Cluster
+from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.mount.watching import Watcher
+from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
 
 SMALL_LOG = True
@@ -52,3 +56,69 @@ def test_what_was_asked_for_between_two_renames_is_not_absent_for_ever(hosts):
     member.sh("mv files/next files/cached")
     assert wait_for(here.exists, WAIT_S)
     assert here.read_text() == "new\n"
+
+
+def test_a_client_is_not_pinned_to_an_iroh_key_that_no_member_has(hosts):
+    said = hosts[0].refused("client", "add", "site", "typo", "--address", f"iroh:{'a' * 64}@127.0.0.1:7420")
+    assert "no member has this Iroh key" in said
+    assert "typo" not in str(hosts[0].call("client.list"))
+
+
+def test_a_client_shows_a_mounted_directory_that_is_made_again(hosts):
+    member = hosts[0]
+    member.sh("mkdir -p files/app/sub")
+    line = make_export(member, "app", "files/app")
+    with closing(ClientHost(1, member.network)) as host:
+        host.attach(line, "--subtree", "/files/app/sub")
+        assert host.sh("ls") == ""
+        member.sh("cd files/app; rmdir sub; mkdir sub; echo new > sub/f")
+        assert wait_for(lambda: os.path.exists(host.mountpoint / "f"), WAIT_S)
+        assert host.sh("touch g; ls") == "f\ng\n"
+
+
+@long_only
+def test_attach_warns_of_hidden_files_and_of_options_without_effect(hosts):
+    line = make_export(hosts[0], "warned", "files").encode()
+    with closing(ClientHost(1, hosts[0].network)) as host:
+        host.attach(line.decode()).stop()
+        (host.mountpoint / "mine").touch()
+        command = str(BIN / "aspen"), "attach", str(host.mountpoint), "--file", host.credentials_file
+        for more, warning in (("", b"is not empty"), (",ro", b"keeps its options")):
+            assert warning in host.run(*command, "-o", f"state_dir={host.state}{more}", stdin=line).stderr
+        host.attach(line.decode())
+
+
+@long_only
+def test_an_outage_shows_the_new_target_of_a_symbolic_link(hosts):
+    member, client = hosts
+    top, size = client.mountpoint / "files/cached", 500_000
+    deploy = "cd files/cached; mkdir {0}a {0}b; truncate -s {1} {0}a/f {0}b/f; "
+    deploy += f"ln -sfn ../cached/{{0}}a relative; ln -sfn {top}/{{0}}b absolute"
+    member.sh(deploy.format("old", 1))
+    assert wait_for((top / "absolute/f").exists, WAIT_S)
+    read = "cat files/cached/relative/f files/cached/absolute/f | wc -c"
+    assert client.sh(read) == "2\n"
+    grow = f"truncate -s {size} files/cached/old"  # a whole refresh lies between these two
+    for script, count in ((f"{grow}a/f", 1), (f"{grow}b/f", 1), (deploy.format("new", size), 2)):
+        sent = member.figure("clients_sent_bytes_total") + count * size
+        member.sh(script)
+        assert wait_for(lambda sent=sent: member.figure("clients_sent_bytes_total") > sent, WAIT_S)
+    with losses.reconnecting(client):
+        member.pause()
+        try:
+            assert wait_for(lambda: client.member() is None, WAIT_S)
+            assert int(client.sh(read)) == 2 * size
+        finally:
+            member.resume()
+
+
+@long_only
+def test_a_member_shows_a_mounted_directory_that_is_made_again():
+    with Cluster(2, network=ProxyNetwork(2)) as cluster:
+        whole, part = cluster.start()
+        whole.sh("mkdir files/app; touch files/app/old")
+        part.stop()
+        assert part.start(spec="demo:/files/app").sh("ls") == "old\n"
+        whole.sh("cd files; mv app former; rm -r former; mkdir app; touch app/f")
+        assert wait_for(lambda: os.path.exists(part.mountpoint / "f"), WAIT_S)
+        assert part.sh("touch g; ls") == whole.sh("ls files/app") == "f\ng\n"

@@ -1,4 +1,4 @@
-"""Keeps a mount of a directory below an exported path usable when a deploy has replaced that path."""
+"""Keeps a mount of a directory below an exported path usable when it or that path is replaced."""
 
 import math
 import os
@@ -14,12 +14,13 @@ from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.vfs.inodes import ROOT_INODE
 
 _AGAIN_S: Final = 1.0
+_REST_S: Final = 0.1  # between two checks, since each change in the mounted directory asks for one
 
 
 async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
     """Mounts the directory that has the path now, whenever the mounted one is out of reach."""
     while True:
-        moved, pause_s = trio.Event(), math.inf
+        moved, pause_s, began_s = trio.Event(), math.inf, trio.current_time()
         remote.moved = moved.set
         try:
             if not await _is_reachable(remote):
@@ -33,6 +34,7 @@ async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
             pause_s = _AGAIN_S
         with trio.move_on_after(pause_s):
             await moved.wait()
+        await trio.sleep_until(began_s + _REST_S)
 
 
 async def _is_reachable(remote: RemoteExport) -> bool:

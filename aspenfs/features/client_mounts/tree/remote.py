@@ -186,7 +186,10 @@ class RemoteExport:
         inode = table.with_ticket(number, value) if kind == Notice.BOUND else table.by_number.get(number)
         if inode is None:
             return
-        if kind == Notice.TICKET and inode.is_directory:
+        is_mounted = (tree, inode.ino) == self.filesystem.inodes.root
+        if (kind == Notice.TICKET and inode.is_directory) or (
+            is_mounted and kind in (Notice.INODE, Notice.UNBOUND)
+        ):
             self.moved()
         if inode.is_top and kind in (Notice.BOUND, Notice.TICKET):
             self._bind_top(tree, inode, number if kind == Notice.BOUND else 0)

@@ -1,0 +1,56 @@
+"""Keeps a member's mount of a subtree usable when its directory is removed and made again."""
+
+import logging
+import os
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.host.periodic import repeat
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.tree import Invalidation
+
+log = logging.getLogger(__name__)
+
+_CHECK_S: Final = 1.0
+_NAMES_A_TURN: Final = 256
+
+
+async def replace_removed_root(filesystem: FileSystem, subtree: str) -> None:
+    """Mounts the directory that has the path now whenever the mounted one is removed, until cancelled."""
+    inodes, is_missing = filesystem.inodes, False
+
+    async def check() -> None:
+        nonlocal is_missing
+        tree, ino = inodes.root
+        with suppress(errors.NotFound, errors.Stale):
+            if ino == tree.root or not tree.checks_paths or (await tree.getattr(ino)).nlink:
+                is_missing = False
+                return
+        try:
+            await inodes.walk_to_root(os.fsencode(subtree))
+        except (errors.NotFound, errors.NotADirectory) as error:
+            if not is_missing:
+                log.info("%s; the mount shows it once it is made again", error)
+            is_missing = True
+        else:
+            await _invalidate_root(filesystem)
+
+    await repeat(_CHECK_S, check)
+
+
+async def _invalidate_root(filesystem: FileSystem) -> None:
+    """Drops the root's attributes and listing, and its names, which the kernel may have cached as absent."""
+    (tree, ino), behind = filesystem.inodes.root, None
+    filesystem.invalidate(tree, Invalidation(ino, True))
+    with suppress(errors.NotFound, errors.Stale):  # it is removed again
+        await tree.prepare_listing(ino)
+        while True:
+            names, behind = tree.list_names(ino, behind, _NAMES_A_TURN)
+            for name in names:
+                filesystem.invalidate(tree, Invalidation(parent=ino, name=name))
+            if behind is None:
+                return
+            await trio.lowlevel.checkpoint()
