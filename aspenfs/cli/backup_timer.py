@@ -9,7 +9,7 @@ from typing import Final
 from aspenfs.backup.schedule import BackupSchedule
 from aspenfs.console.output import Failure
 from aspenfs.daemon import last_mount
-from aspenfs.host import identity, installed
+from aspenfs.host import identity, installed, systemd
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
 
@@ -27,7 +27,7 @@ def name(state: Path) -> str:
 
 
 def check() -> None:
-    if os.geteuid() or not Path("/run/systemd/system").exists():
+    if os.geteuid() or not systemd.is_running():
         advice = "add --no-timer, and have cron run `aspen backup schedule --run`"
         raise Failure("the timer needs root, and a host that runs systemd", advice=advice)
 

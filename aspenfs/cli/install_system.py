@@ -20,12 +20,11 @@ from aspenfs.cli import updatedb
 from aspenfs.cli.completion import completion_script
 from aspenfs.cli.manual_page import manual_page
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
-from aspenfs.host import installed
+from aspenfs.host import installed, systemd
 
 SYSTEM_FILES: Final = Path(aspenfs.__file__).with_name("system")
 _MARK: Final = "installed by aspen install-system, sha256 "
 _SCRIPT_BYTES_MAX: Final = 4096  # of a program that pip has made; it names the package
-_SYSTEMD_RUNS: Final = Path("/run/systemd/system")
 
 LINKS: Final = {
     "sbin/mount.aspen": "mount.aspen",  # for mount -t aspen
@@ -246,7 +245,7 @@ def _write(path: Path, copy: InstalledFile) -> Path | None:
     fresh.chmod(copy.mode)
     fresh.replace(path)
     click.echo(f"wrote {path}")
-    if path == Path("/", UNIT) and _SYSTEMD_RUNS.exists():
+    if path == Path("/", UNIT) and systemd.is_running():
         click.echo("  systemd reads it after: systemctl daemon-reload")
     return None
 

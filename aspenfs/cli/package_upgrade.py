@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from aspenfs.cli.install_system import remove_local_files
-from aspenfs.host import installed
+from aspenfs.host import installed, systemd
 
 RESTART_S: Final = 900.0  # longer than `aspen restart` waits by itself; dpkg must not wait for ever
 _OUTPUT_BYTES_MAX: Final = 4096  # of one `aspen restart`
@@ -130,7 +130,7 @@ def main() -> int:
         remove_local_files(Path("/"))
     except OSError as error:  # /usr/local may be read-only
         _say(f"files in /usr/local may hide this package: {error}")
-    if Path("/run/systemd/system").exists():
+    if systemd.is_running():
         subprocess.call(["systemctl", "daemon-reload"])
     return 0 if restart_mounts(list(node_processes()), [str(installed.program("aspen"))]) else 1
 

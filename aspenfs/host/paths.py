@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from aspenfs import errors
-from aspenfs.host.unit_states import unit_states
+from aspenfs.host.systemd import unit_states
 
 STATE_DIR_VARIABLE = "ASPEN_STATE_DIR"
 ADDRESS_VARIABLE = "ASPEN_ADDRESS"  # chooses one of the logins of `aspen login`

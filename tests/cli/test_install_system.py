@@ -120,7 +120,7 @@ def test_only_a_new_unit_of_the_running_system_needs_a_reload(
     image, system = tmp_path / "image", tmp_path / "system"
     image.mkdir()
     system.mkdir()
-    monkeypatch.setattr(install_system, "_SYSTEMD_RUNS", tmp_path)
+    monkeypatch.setattr(install_system.systemd, "is_running", lambda: True)
     assert "daemon-reload" not in install(image).output
     monkeypatch.setattr(install_system, "UNIT", str(system / UNIT))
     assert "daemon-reload" in install(system).output

@@ -11,7 +11,7 @@ from aspenfs.cli.backup_timer import systemctl
 from aspenfs.cli.mount_advice import FSTAB, fstab_entries
 from aspenfs.console.output import Failure
 from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
-from aspenfs.host import identity, user_files
+from aspenfs.host import identity, systemd, user_files
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
 
 _WITHOUT: Final = "--no-unit does everything else, and leaves the mount at boot to you"
@@ -37,7 +37,7 @@ def check(cluster: str, directory: StateDirectory) -> None:
     """Raises Failure if no unit can mount this node."""
     if os.geteuid():
         raise Failure("only root can enable the systemd unit", advice=f"run it with sudo; {_WITHOUT}")
-    if not Path("/run/systemd/system").exists():
+    if not systemd.is_running():
         raise Failure("systemd does not run on this host", advice=_WITHOUT)
     if any(fstab_entries(cluster, directory)):
         raise Failure(f"{FSTAB} mounts this node already", advice=f"remove that line; or {_WITHOUT}")
@@ -78,15 +78,14 @@ def _configure(running: MountOptions) -> None:
     words = [word for word in running.words if is_for_daemon(word) and not is_remembered(word)]
     file = Path(f"{host_files(running.mountpoint)}.conf")
     old = text = file.read_text() if file.exists() else ""
+    assigned = systemd.read_variables(file)
     for variable, value, default in (
         ("ASPEN_STATE_DIR", running.state_dir, str(ROOT_STATE_DIR)),
         ("ASPEN_SPEC", f".:{running.subtree}", ".:/"),
         ("ASPEN_OPTIONS", join_options(words) or "rw", "rw"),
     ):
-        line = '{}="{}"\n'.format(variable, re.sub(r'["\\]', r"\\\g<0>", value))
-        last = re.findall(rf"(?m)^\s*({variable}\b.*\n?)", old)[-1:]
-        if last != [line] and (last or value != default):
-            text = f"{text.rstrip()}\n{line}".lstrip()
+        if assigned.get(variable, default) != value:
+            text = f"{text.rstrip()}\n{systemd.assignment(variable, value)}".lstrip()
     if text != old:
         identity.write_file(file, text.encode())
         file.chmod(0o644)  # the commands of other users find the node by it

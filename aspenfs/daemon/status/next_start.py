@@ -20,6 +20,7 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.cluster.peers import addresses, settings
 from aspenfs.daemon import last_mount, start_files
 from aspenfs.daemon.mount_options import MountOptions, given_options
+from aspenfs.host import systemd
 from aspenfs.host.listeners import is_own_address
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
 from aspenfs.host.periodic import repeat
@@ -74,7 +75,7 @@ class NextStart:
             yield "the options would be lost: mount.json lacks them", "check its disk; then `aspen restart`"
 
     def _of_listeners(self) -> Iterator[_Finding]:
-        wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd")}
+        wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd", "metrics")}
         with suppress(errors.Corrupt, OSError):  # `_of_state` reports it
             wanted["listen"] = wanted["listen"] or ((own := settings.read(self._state)) and own.listen)
         for name, where in wanted.items():
@@ -104,14 +105,14 @@ class NextStart:
 
     def _of_boot(self) -> Iterator[_Finding]:
         etc, unit = self._root / "etc", self._options.unit
-        if not (self._root / "run/systemd/system").exists():
+        if not systemd.is_running(self._root):
             return
         if unit is not None:
             if not any(etc.glob(f"systemd/system/*/{glob.escape(unit)}")):
                 yield f"a boot may not mount the node: {unit} is not enabled", f"systemctl enable '{unit}'"
             file = etc / "aspenfs" / f"{unit.partition('@')[2].removesuffix('.service')}.conf"
             try:
-                given_options(text.strip("\"' ") for text in _matches(file, "ASPEN_OPTIONS=(.*)")[-1:])
+                given_options([systemd.read_variables(file).get("ASPEN_OPTIONS", "rw")])
             except errors.InvalidArgument as error:
                 yield f"the node would not mount: {error}", f"correct {file}"
         elif self._state == ROOT_STATE_DIR and not self._options.foreground:  # the host's node, not a trial

@@ -108,3 +108,12 @@ async def test_long_lived_tokens_and_issuers_are_counted_without_their_names():
     assert ["payroll" in str(one) for one in monitor.warnings()] == [False, False]
     await secrets("update", "auth/token/renew-self", token=token["client_token"])
     assert await after(0) == (0, 1)
+
+
+@in_trio
+async def test_a_missing_address_for_metrics_is_named(tmp_path):
+    ahead = NextStart(replace(with_https(tmp_path), metrics="[::1]:9420"), tuple, tmp_path)
+    with patch("aspenfs.daemon.status.next_start.is_own_address", "::1".__ne__):
+        await ahead.look()
+        await ahead.look()
+    assert "metrics would fail" in str(ahead.warnings())

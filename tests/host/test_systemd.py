@@ -1,11 +1,12 @@
 """Commands find the node that the systemd unit runs, and never another cluster in place of a stopped one."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from aspenfs.host import identity, paths
-from aspenfs.host.unit_states import unit_states
+from aspenfs.host.systemd import unit_states
 
 
 @pytest.mark.parametrize(
@@ -13,6 +14,8 @@ from aspenfs.host.unit_states import unit_states
     [
         "ASPEN_STATE_DIR=/old\r\n ASPEN_STATE_DIR = /srv/a b/ \r\n#ASPEN_STATE_DIR=/not\r\n",
         'ASPEN_OPTIONS=\nASPEN_STATE_DIR="/srv/a b"',
+        r'ASPEN_OPTIONS="rw,state_dir=\"/srv/a b\""',
+        "ASPEN_OPTIONS=rw,\\\nstate_dir=/srv/a\\ b\n",
         "ASPEN_OPTIONS='rw,state_dir=\"/srv/a b\",noatime'\nASPEN_STATE_DIR=/not",
     ],
 )
@@ -20,6 +23,9 @@ def test_the_state_directory_is_read_as_systemd_reads_it(tmp_path, text):
     (tmp_path / "mnt.conf").write_text(text)
     (tmp_path / "other.conf").write_text("ASPEN_OPTIONS=noatime")
     assert unit_states(tmp_path) == {Path("/srv/a b")}
+    generator = Path(paths.__file__).parents[1] / "system/aspenfs-generator"
+    subprocess.run(["env", f"ASPEN_CONFIGURATION_DIR={tmp_path}", "sh", generator, tmp_path], check=True)
+    assert '="/srv/a b"' in (tmp_path / "aspenfs@mnt.service.d/state-directory.conf").read_text()
 
 
 @pytest.mark.parametrize(

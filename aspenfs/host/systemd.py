@@ -1,0 +1,41 @@
+"""Detects systemd, and reads and writes the variables in the INSTANCE.conf of its unit.
+
+`system/aspenfs-generator` reads them by the same rules. It is a shell script, because it runs before the disk
+with Python may be mounted.
+"""
+
+import os
+import re
+from pathlib import Path
+
+
+def is_running(root: Path = Path("/")) -> bool:
+    return (root / "run/systemd/system").exists()
+
+
+def unit_states(configuration: Path) -> set[Path]:
+    """Returns the state directories that the readable files in this directory name."""
+    found = set()
+    for file in configuration.glob("*.conf"):
+        values = read_variables(file)
+        options = re.findall(r'(?:^|,)state_dir=("[^"]*"|[^,]*)', values.get("ASPEN_OPTIONS", ""))
+        state = options[-1].strip('"') if options else values.get("ASPEN_STATE_DIR", "")
+        if state.startswith("/"):
+            found.add(Path(os.path.normpath(state)))
+    return found
+
+
+def read_variables(file: Path) -> dict[str, str]:
+    """Returns the last values that an EnvironmentFile= assigns; nothing if it is unreadable."""
+    try:
+        text = os.fsdecode(file.read_bytes())
+    except OSError:
+        return {}
+    text = re.sub(r"(?m)^[ \t]*[#;].*|\\\n", "", text)  # comments, and the breaks in continued lines
+    found = re.findall(r"""(?m)^\s*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t\r]*$""", text)
+    escapes = {"": r"\\(.)", '"': r'\\(["\\`$])'}
+    return {name: one if quote == "'" else re.sub(escapes[quote], r"\1", one) for name, quote, one in found}
+
+
+def assignment(name: str, value: str) -> str:
+    return '{}="{}"\n'.format(name, re.sub(r'["\\]', r"\\\g<0>", value))
