@@ -27,7 +27,7 @@ class BackupSchedule(NamedTuple):
 
     def is_overdue(self, now_ns: int) -> bool:
         """Whether a run is missing, with half a period for its duration and its retries."""
-        return now_ns - self.last_ns > 1.5e9 * PERIODS_S[self.every]
+        return abs(now_ns - self.last_ns) > 1.5e9 * PERIODS_S[self.every]
 
 
 def read(state: Path) -> BackupSchedule | None:

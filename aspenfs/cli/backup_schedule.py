@@ -5,19 +5,16 @@ process, and is read back with that. This verifies every byte of the file, but n
 the private key.
 """
 
-import fcntl
 import os
 import re
 import time
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from aspenfs import errors
 from aspenfs.backup import encoding, verification
 from aspenfs.backup import schedule as schedule_file
 from aspenfs.backup.schedule import PERIODS_S, BackupSchedule
@@ -29,6 +26,7 @@ from aspenfs.crypto.age.hybrid import HybridIdentity, HybridRecipient
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.daemon import last_mount
 from aspenfs.host import identity
+from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.system import SystemEntropy
 
@@ -104,19 +102,10 @@ def schedule(
         _show(state, as_json)
 
 
-@contextmanager
-def _locked(state: Path) -> Generator[None, None, None]:
-    descriptor = os.open(state, os.O_RDONLY)
-    try:
-        if (owner := os.fstat(descriptor).st_uid) != os.geteuid():
-            raise Failure(f"{state} belongs to uid {owner}", advice="run this as that user")
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise errors.Busy("a scheduled backup is running; wait until it has finished") from None
-        yield
-    finally:
-        os.close(descriptor)
+def _locked(state: Path) -> AbstractContextManager[None]:
+    if (owner := state.stat().st_uid) != os.geteuid():
+        raise Failure(f"{state} belongs to uid {owner}", advice="run this as that user")
+    return locked_directory(state, "a scheduled backup is running; wait until it has finished")
 
 
 def _required(state: Path) -> BackupSchedule:
@@ -158,7 +147,8 @@ def _run(settings: GlobalOptions, reporter: ProgressReporter) -> None:
         with failures():
             newest = _take(settings, plan, reporter)
             plan = plan._replace(last_ns=time.time_ns(), failure="")
-            others = [file for file in reversed(_own_files(state, plan)) if file != newest]
+            # A later date means that the clock is or was wrong. Such a file stays, and does not count.
+            others = [file for file in reversed(_own_files(state, plan)) if file < newest]
             for file in others[plan.keep - 1 :]:
                 file.unlink()
     except Failure as error:

@@ -106,3 +106,11 @@ def test_what_cannot_work_is_refused_and_the_schedule_stays(host):
     assert schedule.read(host.state) == before
     schedule.write(host.state, before._replace(disk=str(host.folder)))
     assert "no longer on the disk" in host("--run", 1)
+
+
+def test_backups_from_a_clock_that_was_ahead_displace_no_others_and_hide_no_delay(host):
+    future = OLD.format(1).replace("2020", "2220")
+    (host.folder / future).touch()
+    host("--run")
+    assert host.names() > {OLD.format(1), future}
+    assert schedule.read(host.state).is_overdue(0)
