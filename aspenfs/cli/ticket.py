@@ -139,13 +139,16 @@ def create(
 
 
 def _share_setup(client: ControlClient, directory: StateDirectory) -> None:
-    """Passes on this host's recipients of backups, which may have been edited. Raises Sealed or Failure."""
+    """Passes on this host's recipients of backups and its choice of unsealing. Raises Sealed or Failure."""
     from aspenfs.cli.setup.steps import backup_recipients  # imported late: it loads most of the daemon
+    from aspenfs.features.setup.service import choices
 
     if not client.call("setup.shared").result:
         raise Failure("this cluster has not been set up", advice="run `aspen setup` first")
     if recipients := backup_recipients(directory):
         client.call("setup.shared", backup_recipients=recipients)
+    if (chosen := choices.read(directory.path)) and chosen.unseals is not None:
+        client.call("setup.shared", unseals=chosen.unseals)
 
 
 def warn_of_loopback_names(listen: str, advertise: Sequence[str]) -> None:

@@ -19,6 +19,7 @@ from aspenfs.cli.ticket import warn_of_loopback_names
         ("--keys none/keys", "not a writable directory"),
         ("--shares 2 --threshold 3", "threshold"),
         ("--https-name a.example.org:443", "without a port"),
+        ("--https-name *.example.org", "wildcard"),
     ],
 )
 def test_a_mistake_leaves_nothing_behind(tmp_path, monkeypatch, words, cause):

@@ -4,6 +4,7 @@ import os
 import sys
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +56,8 @@ With --json: {{"cluster", "name", "mountpoint", "state_directory", "unit", "unse
     "--unseal-at-boot/--no-unseal-at-boot",
     "unseals",
     default=None,
-    help="Keep a key on this host that unseals it without shares.  [default: yes]",
+    help="Keep a key on this host that unseals it without shares. Hosts that join with its tickets do the "
+    "same.  [default: yes]",
 )
 @click.option(
     "--https-name",
@@ -205,8 +207,12 @@ def _chosen(
 
 def _host_names(texts: Sequence[str]) -> list[str]:
     for text in filter(None, texts):
-        if "/" in text or addresses.parse_tcp(text).host != text:
-            raise errors.InvalidArgument(f"{text}: give only a DNS name or an IP address, without a port")
+        with suppress(errors.InvalidArgument):
+            if addresses.parse_tcp(text).host == text:
+                continue
+        raise errors.InvalidArgument(
+            f"{text}: give one DNS name in ASCII or an IP address, without a port or a wildcard"
+        )
     return [*filter(None, texts)]
 
 

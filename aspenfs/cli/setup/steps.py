@@ -4,11 +4,11 @@ The order matters. Nothing is stored in the secrets before their shares are on d
 secrets can be initialized again. HTTPS opens last, because any client may initialize a cluster's secrets.
 """
 
-import fcntl
 import os
 import shlex
 import signal
 import socket
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -35,11 +35,13 @@ from aspenfs.daemon.mount_options import changed_words, join_options, parse_moun
 from aspenfs.features.secrets.cli.access import read_recipient
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.choices import Choices
-from aspenfs.features.setup.service.grants import opener_path
+from aspenfs.features.setup.service.openers import KEY_END, node_of, opener_path
 from aspenfs.host import echo, identity, user_files
+from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.paths import StateDirectory
 
 HTTPS_PORT: Final = 8200
+_ROLE_S, _LOOK_S = 60.0, 0.2  # for a change of this member's role, and between the attempts
 TRADE: Final = "whoever gets this host's disk, or an image of it, can read all secrets without a share"
 
 
@@ -84,13 +86,17 @@ class HostSetup:
         self._network = network or peer_settings.decide()
         self._files = unit.host_files(running.mountpoint)
         self._key = self._files / "unseal.key"
+        found = identity.read(directory.path)
+        assert found is not None
+        self._node = found.node_id
         self.notes: dict[str, str] = {}
 
     def run(self, ticket: str = "", *, new_port: int | None = None) -> dict[str, Any]:
         """Returns the fields for --json. Raises Failure, an AspenError or OSError."""
         self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
         user_files.sync(self._files)
-        with _only_run(self._files):
+        # A second run would take an init in progress for an interrupted one.
+        with locked_directory(self._files, "another `aspen setup` is running on this host"):
             self._check_membership()
             if ticket and choices.read(self._directory.path) is None:
                 self._retire_key()  # of a former node on this host
@@ -101,6 +107,10 @@ class HostSetup:
             self._unseal(ticket)
             shared = self._call("setup.shared")
             recipients = self._arrange_backups(shared)
+            if self._chosen.unseals is None:
+                self._choose(unseals=shared.get("unseals", True))
+            if "unseals" not in shared:
+                self._call("setup.shared", backup_recipients=recipients, unseals=self._chosen.unseals)
             words = [*self._arrange_unsealing(), *self._arrange_https(shared, new_port)]
             port, names = self._chosen.https_port, self._chosen.https_names
             self._call("setup.shared", backup_recipients=recipients, https_port=port, https_names=names)
@@ -207,25 +217,29 @@ class HostSetup:
     def _retire_key(self) -> None:
         """Sets aside a key that may have been revoked after a theft. Older backups may still need it."""
         if self._key.exists():
-            self._key.rename(f"{self._key}.{self._recipient()[-8:]}.old")
+            self._key.rename(f"{self._key}.{self._recipient()[KEY_END]}.old")
 
     def _arrange_unsealing(self) -> list[str]:
         """Returns the mount options, like the other `_arrange` methods for the daemon."""
         file = self._running.of_features["unseal"] or str(self._key)
+        node, openers = self._node, self._ask("list", "sys/openers")["keys"]
+        own = {f"sys/openers/{name}" for name in openers if node_of(name) == node}
         if not self._chosen.unseals:
+            for path in own:
+                self._ask("delete", path)
             self.notes["secrets"] = "sealed after each boot, until you run `aspen secrets unseal`"
             for key in (*self._files.glob("unseal.key"), *self._files.glob("unseal.key.*.old")):
-                self._ask("delete", opener_path(self._network.name, read_recipient(key)))
                 identity.remove_file(key)
             return ["unseal="] if self._running.of_features["unseal"] else []
         self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
         self._key = Path(file)
         if self._key.parent == self._files or not self._key.exists():  # else it is the administrator's own
-            openers = [f"sys/openers/{name}" for name in self._ask("list", "sys/openers")["keys"]]
-            if self._key.exists() and opener_path(self._network.name, self._recipient()) not in openers:
+            if self._key.exists() and self._recipient()[KEY_END] not in [name[KEY_END] for name in own]:
                 self._retire_key()
             recipient = self._recipient()
-            self._ask("update", opener_path(self._network.name, recipient), recipient=recipient)
+            self._ask("update", path := opener_path(self._network.name, node, recipient), recipient=recipient)
+            for former in own - {path}:
+                self._ask("delete", former)
         return [f"unseal={file}"]
 
     def _arrange_backups(self, shared: dict[str, Any]) -> list[str]:
@@ -269,38 +283,50 @@ class HostSetup:
         """Has the node run with these remembered options, and under the unit."""
         running, changes = self._running, [join_options(words)]
         if self._chosen.has_unit and not running.unit:
+            self._spare_quorum()
             last = last_mount.find(self._directory) or last_mount.LastMount.of(running)
             kept = tuple(word for word in changed_words(last.options, changes) if not word.endswith("="))
             last_mount.write(self._directory, last._replace(options=kept))
             unit.take_over(running)
         else:
             if not {*words} <= {*running.words}:
+                self._spare_quorum()
                 readiness.print_warnings(replace_daemon(self._directory, changes)[1].get("warning", ""))
             if self._chosen.has_unit and running.unit == unit.name(running.mountpoint):
                 unit.enable(running.mountpoint)
+        if self._chosen.is_demoted:
+            self._change_role("promote")
+            self._choose(is_demoted=False)
         self._running = running = KeptMount.require(self._directory).options
         by_hand = boot_advice(running).removeprefix("at boot: ")
         self.notes["at boot"] = f"mounted by {running.unit}" if running.unit else f"left to you: {by_hand}"
+
+    def _voters(self) -> dict[int, str]:
+        rows = self._call("member.list")["members"]
+        return {row["id"]: row["role"] for row in rows if row["role"] in ("voter", "leader")}
+
+    def _spare_quorum(self) -> None:
+        """Makes the follower among two voters a learner, so that the leader has a quorum while it is down."""
+        if len(voters := self._voters()) == 2 and voters.get(self._node) == "voter":
+            self._choose(is_demoted=True)
+            self._change_role("demote")
+
+    def _change_role(self, act: str) -> None:
+        end_s, cause = time.monotonic() + _ROLE_S, "it has not taken effect"
+        while (self._node in self._voters()) != (act == "promote"):
+            if time.monotonic() > end_s:
+                raise Failure(f"cannot {act} this member: {cause}", advice="repeat this command")
+            try:
+                self._call("member.change", act=act, member=str(self._node))
+            except errors.AspenError as error:  # it is catching up, or has yet to see its new role
+                cause = str(error)
+                time.sleep(_LOOK_S)
 
 
 def _host_name() -> str:
     """Returns this host's name, with its domain if the resolver has one."""
     short, full = socket.gethostname(), socket.getfqdn()
     return full if full.startswith(f"{short}.") else short
-
-
-@contextmanager
-def _only_run(directory: Path) -> Iterator[None]:
-    """Excludes a second run, which would take an init in progress for an interrupted one."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Failure("another `aspen setup` is running on this host", name="Busy") from None
-        yield
-    finally:
-        os.close(descriptor)
 
 
 @contextmanager

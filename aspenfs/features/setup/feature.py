@@ -22,6 +22,6 @@ FEATURE: Final = Feature(
     requires=("access",),
     make_service=_make,
     control=lambda _, methods: methods.commands(),
-    run=lambda _, methods: methods.certificate.run(),
+    run=lambda _, methods: methods.run(),
     monitor=lambda _, methods: methods.certificate,
 )

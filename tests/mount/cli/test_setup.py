@@ -44,6 +44,10 @@ def finish(node, *words):
     return made
 
 
+def openers(node):
+    return node.aspen("secrets", "opener", "ls").decode().split()
+
+
 def assert_shares_unseal(node, keys):
     node.aspen("secrets", "seal")
     shares = "\n".join(re.findall("# share .*", keys))
@@ -63,6 +67,7 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     assert_shares_unseal(a, keys)
 
     second = finish(b, "join", hosts.ticket("--setup"))
+    assert "learner" not in [row["role"] for row in b.call("member.list")["members"]]
     assert (b.state / "backup-recipients").read_text().split() == first["backup_recipients"]
     assert len(a.aspen("secrets", "opener", "ls").split()) == 2
     ann = json.loads(b.aspen("account", "add", "ann", "--json"))
@@ -87,6 +92,23 @@ def test_a_revoked_key_is_not_made_an_opener_again(hosts):
     finish(a, "setup", "demo")
     (new,) = a.aspen("secrets", "opener", "ls").decode().split()
     assert new != revoked
+    next(a.base.glob("*/unseal.key")).unlink()
+    finish(a, "setup", "demo")
+    assert new not in openers(a), "a key that was moved away is revoked with its replacement"
+
+
+@long_only
+def test_no_key_unseals_after_a_renamed_host_gives_its_own_up_and_lets_another_join(hosts):
+    a, b = hosts
+    finish(a, "setup", "demo")
+    settings = a.state / "peer.json"
+    settings.write_text(settings.read_text().replace('"n1"', '"db1"'))
+    a.aspen("setup", "--no-unseal-at-boot")
+    a.pid = read_pid(a.state / "daemon.pid")
+    assert not openers(a)
+    assert finish(b, "join", hosts.ticket("--setup"))["unseal_file"] is None
+    assert not openers(a)
+    assert not [*b.base.glob("*/unseal.key*")]
 
 
 @long_only
@@ -94,9 +116,9 @@ def test_a_removed_host_is_led_back_and_gets_a_new_key(hosts):
     a, b = hosts
     finish(a, "setup", "demo")
     joined = finish(b, "join", hosts.ticket("--setup"))
-    removal = a.run("aspen", "member", "remove", str(joined["node"]))
-    (revoked,) = re.findall(r"opener rm (\S+)`", removal.stderr.decode())
-    a.aspen("secrets", "opener", "rm", revoked)
+    (revoked,) = (name for name in openers(a) if name.startswith("n2-"))
+    a.aspen("member", "remove", str(joined["node"]))
+    assert wait_for(lambda: revoked not in openers(a), 60)
     ticket = a.aspen("ticket", "create", "--setup", "--quiet").decode().strip()
     assert wait_for(lambda: b"was removed" in b.run("aspen", "status", check=False).stdout, 30)
     assert "was removed" in b.refused(*line(b, "join", ticket))
@@ -135,3 +157,17 @@ def test_a_joinable_node_opens_no_port_and_later_shares_the_locks_that_it_holds(
         assert b.sh("flock -n -E 9 files/lock true || echo $?") == "9\n"
     b.sh("flock files/lock true")
     hosts.wait_healthy()
+
+
+@long_only
+def test_the_first_host_keeps_its_quorum_if_the_second_does_not_come_back_from_its_setup(hosts):
+    a, b = hosts
+    finish(a, "setup", "demo")
+    words = "join", hosts.ticket("--setup")
+    dies = "from aspenfs.cli.setup import steps; steps.replace_daemon = lambda *_: os._exit(137)\nmain()"
+    script = KILLED.replace("main()", dies)
+    assert b.run(sys.executable, "-c", script, "never", *line(b, *words), check=False).returncode == 137
+    b.kill()
+    a.aspen("kv", "put", "a", "b")
+    finish(b, *words)
+    assert "learner" not in [row["role"] for row in b.call("member.list")["members"]]

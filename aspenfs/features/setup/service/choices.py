@@ -19,7 +19,8 @@ class Choices(NamedTuple):
     threshold: int | None = None
     is_initializing: bool = False  # secrets may exist whose shares have not reached `keys`
     has_unit: bool = True
-    unseals: bool = True
+    is_demoted: bool = False  # for its restart, and so it has to be promoted again
+    unseals: bool | None = None
     inotify: bool = True
     https_port: int | None = None
     https_names: list[str] | None = None

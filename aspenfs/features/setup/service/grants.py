@@ -16,17 +16,13 @@ from aspenfs.access.core.request import JSON
 from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.peers import tickets
 from aspenfs.crypto.age.keys import recipient as parse_recipient
+from aspenfs.features.setup.service.openers import opener_path
 from aspenfs.features.setup.service.requests import as_root, change_row
 
 KIND: Final = "secrets.unseal.ticket"
 CATCH_UP_NS: Final = 6 * 3600 * 10**9  # after the ticket's expiry, for a node that joined before it
 _ROW: Final = "setup/grants"
 _REFUSED: Final = "this ticket does not open the secrets, or it is used, revoked or expired"
-
-
-def opener_path(host: str, recipient: str) -> str:
-    """Returns the path of a host's opener. It has the end of the key, since hosts can share a name."""
-    return f"sys/openers/{host}-{recipient[-8:]}"
 
 
 async def grant(core: AccessCore, ticket_hash: bytes) -> None:
@@ -59,5 +55,5 @@ async def redeem(core: AccessCore, ticket_hash: bytes, node: int, host: str, rec
         return {**grants, name: [expires_ns, recipient]}
 
     await change_row(core, _ROW, reserve)
-    await as_root(core, "update", opener_path(host, recipient), recipient=recipient)
+    await as_root(core, "update", opener_path(host, node, recipient), recipient=recipient)
     await change_row(core, _ROW, lambda grants: {key: one for key, one in grants.items() if key != name})

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+import trio
+
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.mounts import HTTPS_CA
@@ -16,9 +18,10 @@ from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.features.resources import Resources
-from aspenfs.features.setup.service import choices, grants
-from aspenfs.features.setup.service.certificate import HostCertificate, create_authority
+from aspenfs.features.setup.service import choices, grants, openers
+from aspenfs.features.setup.service.certificate import LOOK_S, HostCertificate, create_authority
 from aspenfs.features.setup.service.requests import as_root, change_row
+from aspenfs.host.periodic import repeat
 
 _SHARED_ROW: Final = "setup/shared"
 _ANSWER_S: Final = 20.0  # for the three commits of `grants.redeem`
@@ -31,6 +34,15 @@ class SetupMethods:
         self.certificate = HostCertificate(self._core, resources.directory, self._advertised)
         if resources.peers is not None:
             resources.peers.handle(grants.KIND, self._answer)
+
+    async def run(self) -> None:
+        async def revoke() -> None:
+            with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
+                await openers.revoke_removed(self._core, self._resources.directory)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.certificate.run)
+            nursery.start_soon(repeat, LOOK_S, revoke, lambda: self._core.seal.is_open)
 
     def commands(self) -> Mapping[str, Command]:
         return {

@@ -3,9 +3,10 @@
 import pytest
 
 from aspenfs import errors
+from aspenfs.cluster.members import manager
 from aspenfs.cluster.peers import tickets
 from aspenfs.crypto.age.x25519 import X25519Identity
-from aspenfs.features.setup.service import grants
+from aspenfs.features.setup.service import choices, grants, openers
 from aspenfs.state_machine.types import put
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
@@ -39,8 +40,8 @@ async def assert_refused(secrets, recipient=OWN):
 async def test_a_removed_opener_cannot_be_had_again():
     secrets = await joined()
     await grants.redeem(secrets.core, HASH, NODE, "b", OWN)
-    assert [*secrets.core.seal.needed().wraps] == [f"b-{OWN[-8:]}"]
-    await secrets("delete", grants.opener_path("b", OWN))
+    assert [*secrets.core.seal.needed().wraps] == [f"b-node7-{OWN[-8:]}"]
+    await secrets("delete", openers.opener_path("b", NODE, OWN))
     await assert_refused(secrets)
 
 
@@ -80,3 +81,17 @@ async def test_a_failed_attempt_can_be_repeated_only_with_the_same_key():
     await assert_refused(secrets, OTHER)
     await grants.redeem(secrets.core, HASH, NODE, "b", OWN)
     assert secrets.core.seal.needed().wraps
+
+
+@in_trio
+async def test_a_host_that_is_set_up_revokes_only_the_opener_of_a_removed_member(tmp_path):
+    secrets = await Secrets().init()
+    await secrets("update", "sys/openers/b", {"recipient": OWN})
+    for node, state in ((7, "removed"), (8, "member")):
+        row = manager.pack(manager.Member(node, "b", (), state, b"", False))
+        await secrets.store.txn([], [put(manager.key_of(node), row)])
+        await secrets("update", openers.opener_path("b", node, OWN), {"recipient": OWN})
+    for left in ({0, 7, 8}, {0, 8}):
+        await openers.revoke_removed(secrets.core, tmp_path)
+        assert {*map(openers.node_of, secrets.core.seal.needed().wraps)} == left
+        choices.write(tmp_path, choices.Choices())
