@@ -2,9 +2,9 @@
 
 import click
 
-from aspenfs.cli.member import MemberName
+from aspenfs.cli.member import MemberName, print_change
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, failures
 
 
 @click.group()
@@ -30,7 +30,4 @@ def transfer(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """
     with failures(), settings.client() as client:
         done = client.call("leader.transfer", member=which).result
-    if as_json:
-        print_json(done)
-    else:
-        click.echo(f"{done['name']} (node {done['node']}) leads now")
+    print_change(done, "leads now", as_json)

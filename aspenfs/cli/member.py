@@ -1,12 +1,9 @@
 """`aspen member`: lists, finds, promotes, demotes and removes the cluster's members."""
 
 import os
-import re
-import shlex
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -193,23 +190,19 @@ deletes its saved credentials for object stores as soon as it finds that it was 
 @click.pass_obj
 def remove(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Remove a member permanently: every other node refuses it from now on."""
-    name = _change(settings, "remove", which, as_json)
-    # Hosts can share a name, so the opener of `aspen setup` is only named. A sealed node cannot list it.
-    with suppress(AspenError), settings.client() as client:
-        found = client.call("secrets.request", operation="list", path="sys/openers", data={}).result
-        for opener in (found["data"] or {}).get("keys", ()):
-            if re.fullmatch(rf"{re.escape(name)}-\w{{8}}", opener):
-                advice = f"`aspen secrets opener rm {shlex.quote(opener)}` revokes it"
-                click.echo(f"warning: the key of a host {name} still unseals the secrets; {advice}", err=True)
+    _change(settings, "remove", which, as_json)
 
 
-def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> str:
-    """Prints the result, and returns the member's name."""
+def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> None:
     with failures(), settings.client() as client:
         done = client.call("member.change", act=act, member=which).result
+    print_change(done, "is removed" if act == "remove" else f"is a {done['role']} now", as_json)
+
+
+def print_change(done: Mapping[str, Any], what: str, as_json: bool) -> None:
     if as_json:
         print_json(done)
     else:
-        what = "is removed" if act == "remove" else f"is a {done['role']} now"
         click.echo(f"{done['name']} (node {done['node']}) {what}")
-    return str(done["name"])
+        for warning in done.get("warnings", ()):
+            click.echo(f"warning: {warning}", err=True)

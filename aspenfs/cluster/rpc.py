@@ -19,13 +19,13 @@ Belongs here: checking parameters and building results. Not here: connections an
                 release}]}
     member.change
         params  act: promote|demote|remove, member: id or name
-        result  {node, name, role}
+        result  {node, name, role, warnings: of members that cannot reach each other}
     member.find
         params  addresses: where members may be, for 60 s
         result  {found, missing: names}; when none is missing, after 10 s at the latest
     leader.transfer
         params  member: id or name, or "" for the voter that lags least
-        result  {node, name}
+        result  {node, name, warnings}
     ca.rotate, ca.overlap
         params  none; overlap_s
         items   a line of text about the progress
@@ -50,6 +50,7 @@ from aspenfs import errors
 from aspenfs.cluster.consensus.replication_lag import ReplicationLag
 from aspenfs.cluster.members.manager import Act, Member, MemberManager
 from aspenfs.cluster.members.overview import member_rows, name_of
+from aspenfs.cluster.members.reach import describe_apart
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.peers import addresses, tickets
 from aspenfs.cluster.peers import settings as peer_settings
@@ -267,7 +268,7 @@ class ClusterControl:
 
     async def member_change(self, call: Call) -> dict[str, Any]:
         """Promotes, demotes or removes (`act`) the `member` with that id or name. Returns {node,
-        name, role}.
+        name, role, warnings}.
         """
         act, word = _ACTS.get(call.params.get("act", "")), call.params.get("member")
         if act is None or type(word) is not str:
@@ -275,7 +276,17 @@ class ClusterControl:
         member = self._find(word)
         await self._members.change(act, member.node)
         log.info("node=%d name=%s: %s", member.node, member.name, act)
-        return {"node": member.node, "name": member.name, "role": self._members.role(member.node)}
+        warnings = self._warnings(member.node, self._members.leader) if act == "promote" else []
+        role = self._members.role(member.node)
+        return {"node": member.node, "name": member.name, "role": role, "warnings": warnings}
+
+    def _warnings(self, voter: int, leader: int) -> list[str]:
+        """Returns what it costs that `voter` cannot reach other members while `leader` leads."""
+        pairs, name = self._reports.reach(self._node.node_id).apart(), partial(name_of, self._members)
+        voters = [*{voter, *self._members.configuration.voters}]
+        return [
+            "; ".join(describe_apart(one, pairs, voters, leader, name)[0]) for one in pairs if voter in one
+        ]
 
     async def member_find(self, call: Call) -> dict[str, Any]:
         """Looks for disconnected members at `addresses`, until none is missing or ten seconds have passed.
@@ -313,23 +324,23 @@ class ClusterControl:
 
     async def leader_transfer(self, call: Call) -> dict[str, Any]:
         """Transfers leadership to `member` (id or name; "" for the voter that lags least). Returns {node,
-        name}.
+        name, warnings}.
         """
         word = call.params.get("member")
         if type(word) is not str:
             raise InvalidArgument("member is an id or a name")
         node = self._find(word).node if word else self._best_follower()
         await self._members.change("lead", node)
-        return {"node": node, "name": name_of(self._members, node)}
+        return {"node": node, "name": name_of(self._members, node), "warnings": self._warnings(node, node)}
 
     def _best_follower(self) -> int:
-        """Returns the voter, other than the leader, that lags least. Raises Busy if there is none."""
+        """Returns the best connected follower that lags least. Raises Busy if there is none."""
         configuration = self._members.configuration
         followers = [node for node in configuration.voters if self._members.role(node) != "leader"]
         lags = {node: lag for node in followers if (lag := self._lags.of(node)) is not None}
         if not lags:
             raise errors.Busy("no other voter can lead now: `aspen member list` shows them")
-        return min(lags, key=lambda node: (lags[node], node))
+        return min(lags, key=lambda node: (len(self._warnings(node, node)), lags[node], node))
 
     # --- certificates ---
 

@@ -1,4 +1,4 @@
-"""Methods for members and certificates on a node that cannot carry them out."""
+"""Methods for members and certificates on a node that lacks connections."""
 
 from unittest.mock import AsyncMock, Mock
 
@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster.members.reach import APART_S, Reach
+from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.cluster.rpc import ClusterControl
 from aspenfs.control.command import Call
 
@@ -19,3 +21,19 @@ def test_a_node_without_a_network_finds_no_members() -> None:
     call = Call({"addresses": ["127.0.0.1:1"]}, b"", 0, AsyncMock(), lambda: None)
     with pytest.raises(errors.NotSupported, match="no network"):
         trio.run(control(Mock(network=None)).member_find, call)
+
+
+def test_a_change_of_roles_avoids_or_names_members_that_cannot_reach_each_other() -> None:
+    links = {1: LinkStates({2, 3, 4}), 2: LinkStates({1, 3}, set(), {4: APART_S})}
+    members = Mock(change=AsyncMock(), leader=1, configuration=Mock(voters=(1, 2, 3)), table=dict)
+    members.find, members.role = lambda word: Mock(node=int(word)), {1: "leader"}.get
+    reports, unused = Mock(reach=lambda _: Reach(links)), Mock()
+    methods = ClusterControl(unused, unused, members, Mock(of=lambda _: 0), unused, reports, unused, unused)
+
+    def ask(method, **params):
+        return trio.run(method, Call(params, b"", 0, AsyncMock(), lambda: None))
+
+    chosen = ask(methods.leader_transfer, member="")
+    assert (chosen["node"], chosen["warnings"]) == (3, [])
+    assert "serves nothing" in ask(methods.leader_transfer, member="2")["warnings"][0]
+    assert "do not add up" in ask(methods.member_change, act="promote", member="4")["warnings"][0]
