@@ -138,7 +138,8 @@ class KeptMount:
                 f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
-        if options.inotify and not running.inotify and (obstacle := echo.obstacle(self.uid)):
+        obstacle = echo.obstacle(self.uid) if options.inotify else options.inotify_conflict
+        if obstacle and "inotify" not in running.words:
             raise errors.InvalidArgument(f"option inotify: {obstacle}")
         if options.of_features.get("unseal") != running.of_features.get("unseal"):
             options.check_unseal_file()

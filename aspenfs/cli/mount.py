@@ -374,7 +374,7 @@ def _check_rights(options: MountOptions) -> None:
     """Raises Refused if a user other than root gives `dev`, `suid`, or an `allow_other` that fuse.conf does
     not permit, and for `inotify` without the rights that it needs.
     """
-    if options.inotify and (obstacle := echo.obstacle()):
+    if obstacle := echo.obstacle() if options.inotify else options.inotify_conflict:
         _refuse_if_new(options, "inotify", f"option inotify: {obstacle}; -o noinotify mounts without it")
     if os.geteuid() == 0:
         return

@@ -148,6 +148,12 @@ class MountOptions(_FeatureFields):
                 "the host's own disk, or clear the option with unseal="
             )
 
+    @property
+    def inotify_conflict(self) -> str:
+        """Why another option keeps the option inotify from working, or ""."""
+        cause = "it needs a writable mount, though a read-only bind mount of that gets all events"
+        return cause if self.read_only and "inotify" in self.words else ""
+
     def at(self, mountpoint: str) -> Self:
         """Returns a copy with the given, resolved mountpoint."""
         return dataclasses.replace(self, mountpoint=mountpoint)
@@ -220,11 +226,8 @@ def parse_mount(
             raise errors.InvalidArgument("option outage_reads cannot limit consistency=stale: give only one")
         for option in _OF_FEATURES.values():
             option.check(values)
-        if values.get("inotify") and values.get("read_only"):
-            raise errors.InvalidArgument(
-                "option inotify needs a writable mount: add noinotify, or leave ro out and give programs a "
-                "read-only bind mount, which gets all events"
-            )
+        if values.get("read_only"):
+            values["inotify"] = False  # it stays in the words, for the next writable mount
     except errors.InvalidArgument as error:
         if not kept:
             raise

@@ -324,11 +324,11 @@ def test_a_remembered_address_is_never_served_in_clear() -> None:
         parse_mount("demo", "/mnt/aspen", ["http_key="], environ={}, uid=0, last_words=parse(HTTPS).words)
 
 
-def test_inotify_is_remembered_until_noinotify_and_refused_where_it_cannot_work() -> None:
+def test_inotify_is_remembered_until_noinotify_and_rests_on_a_read_only_mount() -> None:
     def after_inotify(*words: str) -> MountOptions:
         return parse_mount("demo", "/mnt/aspen", words, environ={}, uid=0, last_words=parse("inotify").words)
 
     assert MountOptions.from_json(after_inotify().to_json()).inotify
     assert "inotify" not in after_inotify("ro,noinotify").to_json()  # release 0.3.0 would refuse it
-    with pytest.raises(errors.InvalidArgument, match=r"needs a writable mount.*remembers inotify"):
-        after_inotify("ro")
+    assert (after_inotify("ro").inotify, after_inotify("ro").words) == (False, ("inotify", "ro"))
+    assert "needs a writable mount" in after_inotify("ro").inotify_conflict
