@@ -27,4 +27,12 @@ Waking an idle CPU takes 25 to 60 µs, longer than the daemon needs for most req
 one CPU are 1.5 to 2.5 times as fast as on two.
 """
 
-from aspenfs.fuse import tap as tap
+try:
+    from aspenfs.fuse import tap as tap
+except (AttributeError, ValueError) as error:  # of ctypes, for a function and for a variable
+    if "undefined symbol" not in str(error):
+        raise
+    raise SystemExit(
+        f"the compiled part of aspenfs is outdated: {error}\n"
+        "next step: in a checkout, run tools/up --install; elsewhere, install aspenfs again with pip"
+    ) from None
