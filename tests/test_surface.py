@@ -12,12 +12,14 @@ from operator import attrgetter
 
 import click
 import pytest
+from starlette.routing import Match
 
 from aspenfs import client, errors
 from aspenfs.access.core import routes
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.cli import mount
 from aspenfs.cli.aspen import aspen
+from aspenfs.console import output
 from aspenfs.daemon.mount_options import given_options
 from aspenfs.events.core import envelope
 from aspenfs.features.etcd.core.messages import METHODS
@@ -112,3 +114,27 @@ def test_the_python_client_takes_its_arguments_by_position_and_by_name():
         assert bound.arguments == {one: one for one in positional + named}, item
         signature.bind(*positional[: len(positional) - len(released.defaults)])
     assert {re.match(r"\w+", item)[0] for item in surface("python")} <= set(client.__all__)
+
+
+def test_exit_codes_keep_their_numbers():
+    assert (output.EXIT_REFUSED, output.EXIT_COMPARE_FAILED, output.EXIT_UNREACHABLE) == (1, 3, 4)
+    assert re.findall(r"\d+", surface("exit")[-1]) == [str(code.value) for code in mount.ExitCode]
+
+
+def test_the_source_still_names_each_variable():
+    files = *ROOT.glob("aspenfs/**/*.py"), ROOT / "tools/up"
+    source = b"".join(file.read_bytes() for file in files)
+    assert [item for item in surface("env") if item.split()[0].encode() not in source] == []
+
+
+@in_trio
+async def test_the_web_server_has_the_routes(tmp_path):
+    """A route that takes all paths below it has its own table, from which the reference is generated."""
+    with opened(tmp_path) as node:
+        served = node.front._routes()
+    words = set(re.findall(r"[\w-]+", (ROOT / "docs/reference/routes.md").read_text()))
+    for path in (item.split()[-1] for item in surface("route") if " /v1/" not in f" {item}"):
+        asked = path.replace("[.git]", "")
+        scope = {"type": "http", "method": "GET", "path": asked, "raw_path": asked.encode(), "headers": []}
+        assert any(route.matches(scope)[0] != Match.NONE for route in served), path
+        assert set(re.findall(r"[a-z][\w-]*", path)) <= words, path

@@ -44,11 +44,12 @@ class SimReleases:
         self._cluster.down(machine.node, power=False)
 
     def check_change(self, leader: SimProcess, changes: Sequence[MemberChange]) -> None:
-        """Raises PeerRefused if a node to be added or promoted lacks the cluster's feature level, as
+        """Raises PeerRefused if a node to be added lacks the cluster's feature level, as
         `MemberManager` does.
         """
         for kind, node in changes:
-            if kind != ChangeKind.REMOVE and self._cluster.machines[node].knows_level < leader.engine.level:
+            is_new = kind != ChangeKind.REMOVE and node not in leader.raft.configuration.members
+            if is_new and self._cluster.machines[node].knows_level < leader.engine.level:
                 raise errors.PeerRefused(f"node {node} has an older release")
 
     def _plan(self) -> None:
