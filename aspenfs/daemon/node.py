@@ -310,7 +310,7 @@ class Node:
         store.suspended.extend((volume.forget_ids, filesystem.invalidate_all))
         self._is_kept = takeover is not None and takeover.is_successor  # the keeper has the mount
         self._inotify: Inotify | None = None
-        if options.inotify and (obstacle := inotify_obstacle()):
+        if obstacle := inotify_obstacle() if options.inotify else options.inotify_conflict:
             advice = "fix that and mount again, or clear the option with `aspen restart -o noinotify`"
             status.warnings.append(lambda: [(f"the option inotify has no effect: {obstacle}", advice)])
         elif options.inotify:

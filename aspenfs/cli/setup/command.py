@@ -56,8 +56,7 @@ With --json: {{"cluster", "name", "mountpoint", "state_directory", "unit", "unse
     "--unseal-at-boot/--no-unseal-at-boot",
     "unseals",
     default=None,
-    help="Keep a key on this host that unseals it without shares. Hosts that join with its tickets do the "
-    "same.  [default: yes]",
+    help="Keep a key on this host that unseals it without shares.  [default: yes]",
 )
 @click.option(
     "--https-name",
