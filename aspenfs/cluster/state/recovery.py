@@ -5,6 +5,7 @@ entries are committed, so it passes them to its replica instead. This module als
 are not on this disk. Damage inside the log is handled by `cluster/wal/recovery.py`.
 """
 
+from collections import deque
 from collections.abc import Callable
 
 from aspenfs.cluster.raft.types import Entry, EntryKind
@@ -14,7 +15,7 @@ from aspenfs.cluster.wal.format import segment_name
 from aspenfs.cluster.wal.log import ReplayedEntry, Wal
 from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.errors import Corrupt, InvalidArgument, NoSpace
-from aspenfs.limits import OVERLAY_BYTES_MAX
+from aspenfs.limits import OVERLAY_BYTES_MAX, RAFT_LOG_BYTES_MAX
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
@@ -25,6 +26,7 @@ VerifyEntry = Callable[[Command, Callable[[bytes], Record | None]], bool]  # wit
 
 _APPLY_AT_BYTES = OVERLAY_BYTES_MAX // 4
 _HELD_BYTES_MAX = 4 * OVERLAY_BYTES_MAX  # the most that a replay keeps in memory while the disk is full
+_RELOADED_ENTRIES_MAX = 8192  # bounds the time that `applied_entries` adds to a start
 _ADVICE = "restore the state directory from another node or a backup; `aspen check` shows more"
 
 
@@ -88,6 +90,25 @@ def replay(
     wal.sync()
     engine.committed_to(engine.revision)
     return tail
+
+
+def applied_entries(wal: Wal, applied: int, term: int) -> tuple[int, int, list[Entry]]:
+    """Returns the last entries up to `applied`, whose term is `term`, after the index and term before them.
+
+    Without these, a restarted node that leads would send its whole state to a follower that lacks one.
+    """
+    entries, size = deque[Entry](), 0
+    for frame in wal.replay(max(wal.first_index, applied - _RELOADED_ENTRIES_MAX)):
+        if frame.index > applied:
+            break
+        entries.append(Entry(frame.term, frame.index, frame.kind, frame.payload))
+        size += len(frame.payload)
+        while size > RAFT_LOG_BYTES_MAX // 4:
+            size -= len(entries.popleft().data)
+    if not entries or entries[-1].term != term:
+        return applied, term, []
+    base = entries.popleft()
+    return base.index, base.term, list(entries)
 
 
 def _apply(state: StateDb, engine: Engine, applier: Applier, index: int) -> None:

@@ -120,13 +120,16 @@ class Pipeline:
         last_term = tail[-1].term if tail else self.consensus.term_at(revision)
         voted = int.from_bytes(vote, "little") if written_term >= last_term else 0
         hard_state = HardState(max(written_term, last_term), voted)
+        base_index, base_term, applied = revision, self.consensus.term_at(revision), list[Entry]()
+        if configuration != Configuration((node,)) and marker is None:
+            base_index, base_term, applied = recovery.applied_entries(self._wal, revision, base_term)
         raft = Raft(
             node,
             configuration,
             hard_state=hard_state,
-            entries=tail,
-            base_index=revision,
-            base_term=self.consensus.term_at(revision),
+            entries=applied + tail,
+            base_index=base_index,
+            base_term=base_term,
             applied=revision,
             random=self._random_below,
         )

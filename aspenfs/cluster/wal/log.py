@@ -51,7 +51,7 @@ from aspenfs.cluster.wal.format import (
     encode_frame,
 )
 from aspenfs.cluster.wal.recovery import RecoveredLog, WalReport, WalSegment, recover, verify
-from aspenfs.cluster.wal.replay import ReplayedEntry, SegmentSpan, Truncation, replay
+from aspenfs.cluster.wal.replay import ReplayedEntry, Truncation, replay
 from aspenfs.cluster.wal.segments import SegmentPool, storage_error
 from aspenfs.cluster.wal.tail import CONTROL_BYTES, WalTail
 from aspenfs.errors import Busy, Closed, NoSpace, StorageError, SyncFailed, TxnTooLarge
@@ -515,9 +515,7 @@ class Wal:
             last = self._last_index
             ends = {self._tail.segment: self._tail.end}
             pieces = [
-                SegmentSpan(s.number, s.base, s.tag, s.begin.previous_crc, ends.get(s, s.end))
-                for s in self._segments
-                if s.begin is not None
+                s.span_from(from_index, ends.get(s, s.end)) for s in self._segments if s.begin is not None
             ]
             truncations = list(self._truncations)
         return replay(self._disk, self._directory, pieces, truncations, from_index, last)

@@ -58,10 +58,12 @@ from aspenfs.cluster.wal.format import (
     segment_number,
     walk_frames,
 )
+from aspenfs.cluster.wal.replay import SegmentSpan
 from aspenfs.errors import Corrupt, StorageError
 from aspenfs.seams import Disk, DiskFile
 
 SPARE = "spare.wal"
+_SEEK_ENTRIES = 256  # between two of a segment's `seek_points`
 
 
 class WalSegment:
@@ -81,6 +83,7 @@ class WalSegment:
         "frames",
         "last_index",
         "number",
+        "seek_points",
         "size",
         "tag",
     )
@@ -94,6 +97,16 @@ class WalSegment:
         self.end = FIRST_FRAME
         self.crc = 0
         self.frames = 0
+        self.seek_points: list[tuple[int, int, int]] = []  # index, offset and previous crc of some entries
+
+    def span_from(self, index: int, end: int) -> SegmentSpan:
+        """Returns the part that a replay from `index` must read. When an entry was appended, all with its
+        index or a higher one had been discarded, so nothing before it matters.
+        """
+        assert self.begin is not None
+        points = (point for point in reversed(self.seek_points) if point[0] <= index)
+        _, start, crc = next(points, (0, FIRST_FRAME, self.begin.previous_crc))
+        return SegmentSpan(self.number, self.base, self.tag, crc, end, start)
 
     @property
     def name(self) -> str:
@@ -128,6 +141,8 @@ class RecoveredLog:
                 cause = f"entry {frame.index} follows entry {self.last_index}"
                 raise Corrupt(segment.name, frame.offset, cause, ADVICE)
             self.last_index = frame.index
+            if not frame.index % _SEEK_ENTRIES:
+                segment.seek_points.append((frame.index, frame.offset, frame.previous))
         elif kind == WalFrameKind.HARD_STATE:
             self.hard_state = (frame.term, bytes(frame.payload))
         elif kind == WalFrameKind.TRUNCATE:

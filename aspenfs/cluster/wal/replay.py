@@ -33,6 +33,7 @@ class SegmentSpan(NamedTuple):
     tag: int
     previous_crc: int
     end: int
+    start: int = FIRST_FRAME  # of the frame that follows `previous_crc`
 
 
 def replay(
@@ -59,10 +60,10 @@ def replay(
         if expected > last_index:
             return
         name = segment_name(piece.number)
-        offset = FIRST_FRAME
+        offset = piece.start
         file = disk.open(f"{directory}/{name}")
         try:
-            for frame in walk_frames(file, piece.tag, FIRST_FRAME, piece.previous_crc, piece.end):
+            for frame in walk_frames(file, piece.tag, piece.start, piece.previous_crc, piece.end):
                 offset = frame.end
                 while floors and floors[-1][0] <= (piece.number, frame.offset):
                     floors.pop()

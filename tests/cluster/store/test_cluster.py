@@ -241,3 +241,20 @@ def test_a_node_that_hears_of_lost_entries_stops_and_serves_nothing(tmp_path: Pa
     with pytest.raises(BaseExceptionGroup) as caught:
         trio.run(main)
     assert caught.value.subgroup(errors.EntriesLost) is not None
+
+
+def test_a_restarted_leader_sends_a_follower_the_entries_that_it_lacks(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with store_cluster(tmp_path, 1) as cluster:  # whose nodes cannot transfer a state
+            await cluster.start(2)
+            await cluster.change(ChangeKind.ADD_LEARNER, 2)
+            await cluster.stores[1].txn([], [put(b"k/seen", b"")])
+            await until(lambda: cluster.stores[2].get(b"k/seen"))
+            await cluster.stop(2)
+            await cluster.stores[1].txn([], [put(b"k/missed", b"")])
+            await cluster.stop(1)
+            for node in (1, 2):
+                await cluster.start(node)
+            await until(lambda: cluster.stores[2].get(b"k/missed"))
+
+    trio.run(main)
