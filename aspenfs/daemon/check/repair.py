@@ -82,7 +82,12 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
     found = collect(file)
     with closing(_open_log(directory, node)) as wal:
         last = wal.last_index
-    if 0 < last < found.index:  # damage of the last frames looks like a torn end
+    if not last and found.index and (directory / identity.NODE_CERTIFICATE_FILE).exists():
+        advice = f"mount its disk if that is missing; else {_rejoin_advice(directory)}"
+        raise Corrupt(
+            state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate names is gone", advice
+        )
+    if last < found.index:  # the log is missing, or damage of its last frames looks like a torn end
         cause = f"it ends with entry {last}, the state has entry {found.index}"
         yield from _replace_log(directory, node, Corrupt(state_swap.WAL_DIRECTORY, 0, cause, LOG_ADVICE))
         yield from repair_state(directory, open_store)

@@ -310,3 +310,21 @@ def test_a_member_with_a_damaged_log_does_not_go_on_unasked(tmp_path: Path) -> N
     assert check(tmp_path, repair=True)[0].mended
     force_new_cluster(tmp_path, FakeClock(), SystemEntropy())
     assert check(tmp_path, repair=False) == []
+
+
+def test_a_missing_log_is_replaced_by_one_that_continues_the_state(old: Path) -> None:
+    shutil.rmtree(old / "wal")
+    assert not check(old, repair=False)[0].mended
+    assert {finding.mended for finding in check(old, repair=True)} == {True}
+    assert intact(old) == {*FILES, *KEYS}
+
+
+def test_a_certificate_does_not_outlive_the_log_that_it_names(old: Path) -> None:
+    credentials.establish(old, FakeClock(), SystemEntropy())
+    shutil.rmtree(old / "wal")
+    [finding] = check(old, repair=True)
+    assert f"remove {old / identity.NODE_CERTIFICATE_FILE}, repeat this command" in finding.text
+    (old / identity.NODE_CERTIFICATE_FILE).unlink()
+    assert check(old, repair=True)[0].mended
+    force_new_cluster(old, FakeClock(), SystemEntropy())
+    assert intact(old) == {*FILES, *KEYS}
