@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.mount.calls import EXCHANGE, renameat2
 from tests.support.mount.mounting import Mount, alive
 from tests.support.sizes import long_only
 from tests.support.waiting import wait_for
@@ -119,6 +120,8 @@ def test_full_disk_refuses_writers_serves_readers_and_recovers_by_deleting_files
         # What was removed because it was not whole has been collected meanwhile.
         there |= {files / f"{CHUNK}-{number}": number, **fill(files, first=number + 1)}
     assert code == errno.ENOSPC
+    for _ in range(2):
+        renameat2(min(there), max(there), EXCHANGE)
     assert refusal(lambda: (small.mountpoint / "kv" / "k").write_bytes(bytes(100_000))) in (0, errno.ENOSPC)
     assert_lives(small)
     assert_intact(there)

@@ -221,6 +221,8 @@ def _exchange(
         if parent != new_parent:
             gained = (new_kind == DIRECTORY) - (kind == DIRECTORY)
             change.then.append(merge(inode_key(parent), *parent_edits(0, gained, now)))
+    # No entry has an empty name. A full disk admits only transactions that delete, as other renames do.
+    change.then.append(delete(dirent_key(one[0], b"")))
     if one[0] == other[0]:
         change.then.append(merge(inode_key(one[0]), *parent_edits(0, 0, now)))
 
