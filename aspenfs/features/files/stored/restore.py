@@ -57,6 +57,7 @@ class _Pass:
         self.copies = ChainMap[int, tuple[int, ...]]()
         self.sources = ChainMap[int, int]()  # of those copies
         self.separate: list[bytes] = []  # the paths that a quota has kept from being hard links
+        self.parted: set[int] = set()  # the live inodes that a quota has kept out of a stage
 
     async def restore_all(self, parent: int, members: Sequence[_Member]) -> None:
         """Restores some names of a directory, with all that is below them."""
@@ -123,7 +124,7 @@ class _Pass:
                 self._directories.append((source, source._replace(ino=ino)))
         elif ino and not linked and action != SKIPPED and self._old.inode(source.ino).nlink > 1:
             self.copies[source.ino], self.sources[ino] = (*copies, ino), source.ino
-            if copies and action != UNCHANGED:
+            if copies and (action != UNCHANGED or ino in self.parted):
                 self.separate.append(source.path)
         await self._report.note(action, source.path + b"/" * source.is_directory, **details)
 
@@ -140,6 +141,8 @@ class _Pass:
     async def _make(self, parent: int, name: bytes, source: Entry, target: Entry, linked: int) -> int:
         if self._kept and source.ino in self._kept and not linked:
             linked = self._linkable([self._kept[source.ino]], parent)
+            if not linked:
+                self.parted.add(self._kept[source.ino])
         return await self._changes.make(parent, name, source, target, linked)
 
 
@@ -298,6 +301,7 @@ class FilesRestore(_Pass):
         self.copies.update(inner.copies.maps[0])
         self.sources.update(inner.sources.maps[0])
         self.separate += inner.separate
+        self.parted |= inner.parted
         self._report.show_staged(None)
         await report.pass_to(self._report)
 

@@ -214,3 +214,13 @@ async def test_a_hard_link_across_a_newer_quota_returns_as_a_copy_and_is_named(a
     await a.call("quota.remove", path=b"files/q")
     await restore(b"", "overwrite")
     assert (await a.stat(b"a")).nlink == 3
+
+
+@alone_and_in_a_cluster
+async def test_a_hard_link_that_a_replaced_database_cannot_keep_is_named(a):
+    await change(a, {b"db/": b"", b"db/CURRENT": b"1", b"db/LOCK": b"", b"db/table": b"rows"})
+    await a.link(b"db/table", b"outside")
+    await a.limit(b"db", bytes=100)
+    restore = await take(a)
+    await change(a, {b"db/CURRENT": b"2"})
+    assert await restore(b"", "overwrite") == {b"db/CURRENT": "overwritten", b"outside": "skipped"}
