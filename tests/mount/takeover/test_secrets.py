@@ -110,7 +110,10 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         assert (secret.read_bytes(), bound.read_bytes(), secret.stat().st_ino) == (value, value, number)
         assert os.pread(reader, 1 << 20, 32) == value * 299
         assert os.listdir(empty) == []
-        assert errno_of(os.write, request, b"more") == errno_of(os.close, request) == errno.EIO
+        os.write(request, b"more")
+        with (secrets / "transit/k/decrypt").open("r+b", buffering=0) as decrypt:
+            decrypt.write(os.read(request, 4096))
+            assert decrypt.read(4096) == value[:-1] + b"-" + value + b"more"
         os.close(kept)
         assert secret.read_bytes() == value[:-1] + b"-" + value
         secret.write_bytes(value)
@@ -126,6 +129,7 @@ def test_secrets_stay_open_at_a_restart_are_sealed_by_a_crash_and_never_reach_th
         assert b"run `aspen secrets unseal`" in status
         assert b"failed after its last write" in status
         assert errno_of(os.write, lost, b"more") == errno_of(os.close, lost) == errno.EIO
+        assert errno_of(os.write, request, b"more") == errno_of(os.close, request) == errno.EIO
         for call in (secret.read_bytes, bound.read_bytes, secret.parent.stat, lambda: os.pread(reader, 1, 0)):
             assert errno_of(call) == errno.ENOKEY
         assert os.readlink(f"/proc/{shell.pid}/cwd") == str(secret.parent)  # not "(deleted)"

@@ -3,6 +3,8 @@
 import os
 from collections.abc import Callable
 
+import msgpack
+
 from aspenfs.fuse.extra_requests import RawCaller
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -22,15 +24,18 @@ class Successors:
         self._ledger = Ledger(self._memory, lambda request: False, lambda start, length: None)
         self.fs = FileSystem([self._make], 0, ledger=self._ledger)
 
-    def crash(self) -> None:
+    def crash(self, private: dict[int, object] | None = None) -> None:
         self._ledger.compact()  # so that all replies count as sent
         self._start()
         self._generation += 1
-        self.fs.take_over(self._generation, is_behind=False)
+        self.fs.take_over(self._generation, is_behind=False, private=private)
 
     def restart(self) -> None:
         self.fs.hand_over()
         self.crash()
+
+    def restart_with_drafts(self) -> None:
+        self.crash(msgpack.unpackb(msgpack.packb(self.fs.hand_over()), use_list=False, strict_map_key=False))
 
     async def inode(self, path: str) -> int:
         inode = ROOT_INODE

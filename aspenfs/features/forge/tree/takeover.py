@@ -27,6 +27,7 @@ from aspenfs.features.forge.tree.bare.files import (
 )
 from aspenfs.features.forge.tree.browse.base import BrowseNode, BrowseSymlink
 from aspenfs.features.forge.tree.browse.editable_directory import EditorDraftFile
+from aspenfs.features.forge.tree.browse.field_file import OpenFieldFile
 from aspenfs.features.forge.tree.browse.issues import ItemListDirectory
 from aspenfs.features.forge.tree.browse.root import BrowseRoot
 from aspenfs.features.forge.tree.folders import RepositoryFolder
@@ -34,6 +35,7 @@ from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
 from aspenfs.limits import KIB
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
+from aspenfs.vfs.values.files import Value, ValueFile
 
 CONTENT_BYTES_MAX: Final = 8 * KIB  # in a description; a larger packed-refs lasts while the refs are the same
 
@@ -148,7 +150,7 @@ async def _follow(area: MountedRepository, route: bytes, caller: Caller | None) 
     return node
 
 
-class _Reader(NamedTuple):
+class _Opener(NamedTuple):
     uid: int = 0
     gid: int = 0
     pid: int = 0
@@ -169,7 +171,7 @@ class ReopenedFile(OpenFile):
 
     async def _open(self) -> None:
         with suppress(errors.Stale, errors.NotFound):
-            file = await (await self._node()).open(os.O_RDONLY, _Reader(*self._description[:2]))
+            file = await (await self._node()).open(os.O_RDONLY, _Opener(*self._description[:2]))
             if self._file is None and file.describe() == self._description:  # another read may be faster
                 self._file = file
             else:
@@ -184,4 +186,79 @@ class ReopenedFile(OpenFile):
 
     async def release(self) -> None:
         if self._file is not None:
+            await self._file.release()
+
+
+class ReopenedEdit(ValueFile):
+    """A field that was open for writing at a restart. Its first use reopens it, with its user's rights."""
+
+    direct_io = needs_flush = True
+    keep_cache = False
+
+    def __init__(self, node: Callable[[Caller], Awaitable[ForgeNode]], description: dict[str, Any]) -> None:
+        self._node, self._description, self._opener = node, description, _Opener(*description["opener"])
+        self._file: OpenFieldFile | None = None
+
+    def describe(self) -> tuple[int]:
+        return (self._opener.uid,)
+
+    def describe_privately(self) -> dict[str, Any] | None:
+        return self._file.describe_privately() if self._file else self._description
+
+    async def _opened(self) -> OpenFieldFile:
+        if self._file is None:
+            node = await self._node(self._opener)
+            await node.enter(self._opener)
+            if self._file is None:  # another call may be faster; opening a field does not suspend
+                if self._description["content"] is None:
+                    raise errors.Lost("a write to this file has failed: write it again")
+                file = await node.open(os.O_WRONLY, self._opener)
+                assert isinstance(file, OpenFieldFile)
+                file.resume(self._description)
+                self._file = file
+        self._file.appends = self.appends
+        return self._file
+
+    @property
+    def draft_size(self) -> int | None:
+        return self._file.draft_size if self._file else self._description["draft_size"]
+
+    def discard(self) -> None:
+        self._description["draft_size"] = None
+        if self._file:
+            self._file.discard()
+
+    async def load(self) -> Value:
+        return await (await self._opened()).load()
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return await (await self._opened()).read(offset, size)
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        return await (await self._changed()).write(offset, data)
+
+    async def truncate(self, size: int) -> None:
+        await (await self._changed()).truncate(size)
+
+    async def _changed(self) -> OpenFieldFile:
+        """Opens the field for a change. If that fails, the text has a gap and must never be stored."""
+        try:
+            return await self._opened()
+        except errors.AspenError:
+            self._description.update(content=None, draft_size=None)
+            raise
+
+    async def commit(self) -> None:
+        if self.draft_size is not None:
+            await (await self._changed()).commit()
+
+    async def sync(self, data_only: bool) -> None:
+        await (await self._changed()).sync(data_only)
+
+    async def release(self) -> None:
+        with suppress(errors.AspenError):  # nobody is left to get it
+            await self.commit()
+        if self._file:
             await self._file.release()

@@ -18,7 +18,7 @@ from aspenfs.features.forge.tree.folders import Permit, WritableFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode, logging_refusal
 from aspenfs.features.forge.tree.principals import PrincipalResolver
-from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedFile, describe
+from aspenfs.features.forge.tree.takeover import InheritedNode, ReopenedEdit, ReopenedFile, describe
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
@@ -258,6 +258,8 @@ class ForgeTree(Tree):
         self.drop_abandoned()
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
+        if isinstance(description, dict):
+            return ReopenedEdit(partial(self._node, ino), description)
         if len(description) != 1:
             return ReopenedFile(partial(self._node, ino), description)
         # The writer of a field. If it has closed the file already, only the file `error` can report the loss.

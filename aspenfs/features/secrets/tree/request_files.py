@@ -6,11 +6,14 @@ response on read.
 Writing the request advances the file position, so the response starts at the offset where the request ended;
 for pread(2) it starts at 0. A write after a response starts the next request. After a refused write, the open
 file gives no response.
+
+Both outlast a restart: the successor opens the path again for the same user when it executes the request.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Any, Final
 
+from aspenfs import errors
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.files import DraftFile
@@ -22,14 +25,19 @@ def _new_request() -> Buffer:
     return Buffer(b"", REQUEST_BYTES_MAX, f"a request has {REQUEST_BYTES_MAX} bytes at most")
 
 
-class SubmissionFile(DraftFile):
+class RequestFile(OpenFile):
+    execute: Callable[[bytes], Awaitable[Any]]
+    opener: tuple[Any, ...] = ()  # what the tree needs to open it again
+
+
+class SubmissionFile(DraftFile, RequestFile):
     """An open file that passes the written bytes to `submit` at the last close(2), which gets any error."""
 
     is_request = True
 
     def __init__(self, submit: Callable[[bytes], Awaitable[None]]) -> None:
         super().__init__(_new_request())
-        self._submit = submit
+        self.execute = submit
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
@@ -38,7 +46,7 @@ class SubmissionFile(DraftFile):
 
     async def store(self, content: bytes) -> None:
         self.buffer.resize(0)
-        await self._submit(content)
+        await self.execute(content)
 
     async def truncate(self, size: int) -> None:
         self.buffer.resize(min(size, len(self.buffer)))
@@ -48,8 +56,17 @@ class SubmissionFile(DraftFile):
         """Only reports an earlier refused write. It does not submit, since more of the request may follow."""
         self.buffer.check()
 
+    def describe_privately(self) -> dict[str, Any] | None:
+        if not self.buffer.is_whole or self._is_changed != bool(self.buffer):  # refused, dropped or cancelled
+            return None
+        return {"opener": self.opener, "request": self.buffer.whole()}
 
-class ExchangeFile(OpenFile):
+    def resume(self, description: dict[str, Any]) -> None:
+        self.buffer.append(description["request"])
+        self._is_changed = bool(self.buffer)
+
+
+class ExchangeFile(RequestFile):
     """An open file that passes the written request to `answer` at the first read(2), which returns the result
     or the error.
     """
@@ -59,7 +76,7 @@ class ExchangeFile(OpenFile):
     needs_flush = True  # so that close(2) reports a request that a takeover has lost
 
     def __init__(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        self._make = answer
+        self.execute = answer
         self._request = _new_request()
         self._ends = 0  # where the request ended in the file
         self._answer: bytes | None = None
@@ -76,6 +93,30 @@ class ExchangeFile(OpenFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         if self._answer is None:
-            self._answer = await self._make(self._request.whole())
+            self._answer = await self.execute(self._request.whole())
         start = offset - self._ends if offset >= self._ends else offset
         return self._answer[start : start + size]
+
+    def describe_privately(self) -> dict[str, Any] | None:
+        if not self._request.is_whole:
+            return None
+        return {"opener": self.opener, "request": self._request.whole(), "answer": (self._ends, self._answer)}
+
+    def resume(self, description: dict[str, Any]) -> None:
+        self._request.append(description["request"])
+        self._ends, self._answer = description["answer"]
+
+
+def adopt_request(description: dict[str, Any], reopen: Callable[[], Awaitable[OpenFile]]) -> RequestFile:
+    """Returns the open file for a private description by the previous daemon."""
+
+    async def execute(request: bytes) -> Any:
+        if not isinstance(opened := await reopen(), RequestFile) or type(opened) is not type(file):
+            await opened.release()
+            raise errors.Lost("another engine is mounted at the path of this open file now")
+        return await opened.execute(request)
+
+    file = ExchangeFile(execute) if "answer" in description else SubmissionFile(execute)
+    file.opener = description["opener"]
+    file.resume(description)
+    return file

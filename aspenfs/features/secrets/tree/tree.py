@@ -23,6 +23,7 @@ GETATTR that the kernel sends before any use of that directory gives ENOKEY.
 """
 
 import logging
+import os
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -44,6 +45,7 @@ from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.pki import ClientPkiView
 from aspenfs.features.secrets.tree.readers import InheritedReader, Reader, ReaderRecord, VersionFile
+from aspenfs.features.secrets.tree.request_files import RequestFile, adopt_request
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import DRAFT, DraftCopy, OpenWriters, SecretWriter, WrittenView
 from aspenfs.state_machine.types import Event
@@ -374,14 +376,16 @@ class SecretsTree(Tree):
         area, who, below = await self._at(place, caller.pid)
         file = await area.open(who, below, flags)
         if not isinstance(file, FrozenFile):
-            return self._attached(file, place)
+            return self._attached(file, place, caller.pid)
         if area is self._system:
             return Reader(file.content, file.content)
         version = file.version if isinstance(file, VersionFile) else 0
         digest = await self._digest(place, file.content)
         return Reader(file.content, ReaderRecord(caller.uid, caller.gid, caller.pid, version, digest))
 
-    def _attached(self, file: OpenFile, place: UserPath) -> OpenFile:
+    def _attached(self, file: OpenFile, place: UserPath, pid: int = 0) -> OpenFile:
+        if isinstance(file, RequestFile):
+            file.opener = place, pid
         if not isinstance(file, SecretWriter):
             return file
 
@@ -401,7 +405,7 @@ class SecretsTree(Tree):
     ) -> tuple[Attr, OpenFile]:
         place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
-        file = self._attached(await area.create(who, below, flags), place)
+        file = self._attached(await area.create(who, below, flags), place, caller.pid)
         return self._attr(place, await area.find(who, below)), file
 
     async def restore_draft(self, ino: int, copy: DraftCopy) -> OpenFile:
@@ -478,6 +482,8 @@ class SecretsTree(Tree):
 
     def reopen(self, ino: int, description: Any) -> OpenFile:
         place = self._inodes.item(ino)
+        if isinstance(description, dict) and "request" in description:
+            return adopt_request(description, partial(self._open_again, *description["opener"]))
         if isinstance(description, dict):
             return self._attached(
                 SecretWriter.adopt(self._writers, description), UserPath(*description["place"])
@@ -491,6 +497,10 @@ class SecretsTree(Tree):
         record = ReaderRecord(*fields)
         place = place._replace(uid=record.uid, gid=record.gid)
         return InheritedReader(record, partial(self._read_again, place, record), kept)
+
+    async def _open_again(self, place: Sequence[Any], pid: int) -> OpenFile:
+        area, who, below = await self._at(UserPath(*place), pid)
+        return await area.open(who, below, os.O_RDWR)
 
     async def _read_again(self, place: UserPath, record: ReaderRecord) -> tuple[bytes, bytes]:
         area, who, below = await self._at(place, record.pid)

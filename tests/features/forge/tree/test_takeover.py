@@ -2,6 +2,7 @@
 
 import os
 import stat
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -156,3 +157,27 @@ async def test_a_transaction_is_not_committed_again_by_the_successor(team: Team,
         await at.rename(f"{ref}.lock", ref)
         assert team.ref("refs/tags/b") == team.first
         at.crash()
+
+
+@pytest.mark.parametrize(
+    ("flag", "is_raced", "stored"),
+    [(os.O_TRUNC, False, "abc"), (os.O_TRUNC, True, None), (os.O_APPEND, True, "theirs\nabc")],
+)
+@in_team
+async def test_an_open_text_outlasts_restarts_and_overwrites_no_later_edit(
+    team: Team, tmp_path: Path, flag: int, is_raced: bool, stored: str | None
+) -> None:
+    at = await mounted(team, tmp_path)
+    edit = await at.open(f"{ISSUE}/body.md", os.O_WRONLY | flag)
+    for letter in (b"a", b"b", b"c"):
+        at.fs.file(edit).appends = True
+        await at.write(edit, letter)
+        at.restart_with_drafts()
+        at.restart_with_drafts()
+    assert team.tracker.body(1) == "text"
+    if is_raced:
+        await team.tracker.edit(1, ANN, body="theirs\n")
+    with nullcontext() if stored else pytest.raises(errors.Stale):
+        await at.fs.file(edit).commit()
+    await at.fs.release(edit)
+    assert team.tracker.body(1) == (stored or "theirs\n")

@@ -126,3 +126,27 @@ def test_a_repeated_truncation_stores_nothing(path, size):
         assert root.api.store.revision == revision
 
     as_root(main)
+
+
+def test_a_request_goes_on_with_the_rights_of_its_user_and_is_answered_once():
+    async def main(root):
+        await root.api("update", "transit/keys/k")
+        user = await root.other({"transit/encrypt/k": "update"})
+        ino, file = (
+            (await user.stat("transit/k/encrypt")).ino,
+            await user.open("transit/k/encrypt", os.O_RDWR),
+        )
+
+        def handed_over(file):
+            return successor(root.tree, ino).reopen(ino, recorded(file.describe_privately()))
+
+        await file.write(0, b"plain")
+        answered = handed_over(file)
+        answer = await answered.read(5, 1000)
+        assert answer.startswith(b"vault:v1:")
+        assert await handed_over(answered).read(9, 1000) == answer[4:]
+        await root.api("delete", f"sys/policies/acl/u{user.uid}")
+        with pytest.raises(errors.AccessDenied):
+            await handed_over(file).read(5, 1000)
+
+    as_root(main)

@@ -7,7 +7,7 @@ import os
 import stat
 from collections.abc import Hashable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core.txn_builder import retry_of
@@ -128,7 +128,7 @@ class OpenFieldFile(LimitedBufferedFile, DraftFile):
         self._file, self._who, self._pid, self._bases = file, file.view.who(caller), caller.pid, bases
         bases.setdefault(_OWN, field.base())
         truncates = self.writes and bool(flags & os.O_TRUNC)
-        self._is_released = False
+        self._gid, self._is_released, self._is_storing = caller.gid, False, False
         self._line: str | None = None  # the one that was stored last
         content = b"" if truncates else field.read().encode()
         self._only_appends = bool(flags & os.O_APPEND) and not (truncates or field.is_line)
@@ -138,8 +138,26 @@ class OpenFieldFile(LimitedBufferedFile, DraftFile):
         self._description = (caller.uid,) if self.writes else describe_reader(caller, content)
 
     def describe(self) -> tuple[int] | tuple[int, int, bytes]:
-        """Returns only the uid of a writer, whose text is lost in a takeover."""
+        """Returns only the uid of a writer, whose text is lost in a crash."""
         return self._description
+
+    def describe_privately(self) -> dict[str, Any] | None:
+        """Describes a writer, unless a save was cancelled: repeating that could make a second comment."""
+        if not self.writes or self._is_storing or not self.buffer.is_whole:
+            return None
+        return {
+            "opener": (self.uid, self._gid, self._pid),
+            "content": self.buffer.whole(),
+            "draft_size": self.draft_size,
+            "stored": (self.base, self._line, self._only_appends, self._stored_bytes),
+        }
+
+    def resume(self, description: dict[str, Any]) -> None:
+        """Continues the edit that the previous daemon has described privately."""
+        self.buffer.resize(0)
+        self.buffer.append(description["content"])
+        self._is_changed = description["draft_size"] is not None
+        self._bases[_OWN], self._line, self._only_appends, self._stored_bytes = description["stored"]
 
     @property
     def base(self) -> str:
@@ -196,7 +214,9 @@ class OpenFieldFile(LimitedBufferedFile, DraftFile):
     async def _store_once(self, content: bytes) -> None:
         field, text = self._file.field, decode_text(content)
         if text.strip() != self._line:  # a newline that comes by itself repeats no command
+            self._is_storing = True
             self._bases[_OWN] = await field.store(self._who, text, self.base)
+            self._is_storing = False
             self._line, self._stored_bytes = text.strip() if field.is_line else None, len(content)
 
     async def release(self) -> None:
