@@ -65,13 +65,15 @@ class DecryptedSopsFile:
             for slot, value in zip(self.sheet.slots, self.values, strict=True)
             if value is not slot.value
         }
-        return _encrypted(
-            formats.read_plain(self.format, plain), self.metadata, self.key, known, entropy, clock
-        )
+        # If no value had a CR, any that come now are an editor's line ends.
+        keeps_cr = any(isinstance(value, str) and value.endswith("\r") for value in self.values)
+        sheet = formats.read_plain(self.format, plain, keeps_cr=keeps_cr)
+        return _encrypted(sheet, self.metadata, self.key, known, entropy, clock)
 
     def rotated(self, metadata: SopsMetadata, entropy: Entropy, clock: Clock) -> bytes:
         """Returns the file encrypted with a new data key, for the recipients in `metadata`."""
-        return encrypt(self.plain, self.format, metadata, entropy, clock)
+        sheet = formats.read_plain(self.format, self.plain, keeps_cr=True)
+        return _with_new_key(sheet, metadata, entropy, clock)
 
 
 def encrypt(plain: bytes, format: str, metadata: SopsMetadata, entropy: Entropy, clock: Clock) -> bytes:
@@ -79,7 +81,10 @@ def encrypt(plain: bytes, format: str, metadata: SopsMetadata, entropy: Entropy,
 
     Raises InvalidArgument, naming the line or key that cannot be encrypted.
     """
-    sheet = formats.read_plain(format, plain)
+    return _with_new_key(formats.read_plain(format, plain), metadata, entropy, clock)
+
+
+def _with_new_key(sheet: SopsDocument, metadata: SopsMetadata, entropy: Entropy, clock: Clock) -> bytes:
     key = entropy.random_bytes(data_keys.DATA_KEY_BYTES)
     metadata = replace(metadata, groups=data_keys.wrap_data_key(metadata, key, entropy))
     return _encrypted(sheet, metadata, key, {}, entropy, clock)

@@ -4,6 +4,7 @@ A binary file is encrypted as JSON with one value, `data`.
 """
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ _READERS: Final[Mapping[str, Callable[[str], SopsDocument]]] = {
 }
 NAMES: Final = tuple(_READERS)
 _ENDINGS: Final = {".yaml": "yaml", ".yml": "yaml", ".json": "json", ".env": "dotenv", ".ini": "ini"}
+_UNCONVERTED: Final = re.compile(r"^sops_mac=[^\r\n]*\n", re.MULTILINE)  # its line ends are those of `sops`
 
 
 def of_file(name: str) -> str:
@@ -39,8 +41,12 @@ def of_file(name: str) -> str:
     return next((format for ending, format in _ENDINGS.items() if name.endswith(ending)), BINARY)
 
 
-def read_encrypted(format: str, data: bytes) -> SopsDocument:
-    text = decode_text(data).replace("\r\n", "\n")
+def read_encrypted(format: str, data: bytes, *, keeps_cr: bool = False) -> SopsDocument:
+    """Parses a file. With `keeps_cr`, a CR at the end of a dotenv line is part of the value, as in `sops`."""
+    text = decode_text(data)
+    if format == "dotenv" and "\n" in text and (keeps_cr or _UNCONVERTED.search(text)):
+        return dotenv_document.read(text)
+    text = text.replace("\r\n", "\n")
     return _READERS[format](text if "\n" in text else text.replace("\r", "\n"))
 
 
@@ -54,7 +60,7 @@ def is_encrypted_as(format: str, data: bytes) -> bool:
     return sheet.metadata is not None and not is_binary
 
 
-def read_plain(format: str, data: bytes) -> SopsDocument:
+def read_plain(format: str, data: bytes, *, keeps_cr: bool = False) -> SopsDocument:
     """Parses a file that is to be encrypted. Raises InvalidArgument if it is malformed or already
     encrypted.
     """
@@ -62,7 +68,7 @@ def read_plain(format: str, data: bytes) -> SopsDocument:
         sheet: SopsDocument = json_document.read('{\n\t"data": ""\n}\n')
         sheet.slots[0].value = data.decode("utf-8", "surrogateescape")
         return sheet
-    sheet = read_encrypted(format, data)
+    sheet = read_encrypted(format, data, keeps_cr=keeps_cr)
     if sheet.metadata is not None:
         raise errors.InvalidArgument(f"encrypted already: it has the metadata of SOPS ({METADATA})")
     return sheet

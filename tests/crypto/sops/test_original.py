@@ -10,7 +10,17 @@ from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
 from aspenfs.crypto.sops import formats
-from tests.support.secrets.sops_sealing import GROUPS, KEYS, RECIPIENTS, grouped, opened, original, sealed
+from tests.support.secrets.sops_sealing import (
+    CLOCK,
+    ENTROPY,
+    GROUPS,
+    KEYS,
+    RECIPIENTS,
+    grouped,
+    opened,
+    original,
+    sealed,
+)
 from tests.support.sizes import sized
 
 # fmt: off
@@ -256,3 +266,10 @@ def test_key_groups_both_ways() -> None:
 def test_the_original_rotates_and_changes_what_we_wrote() -> None:
     ours = sealed("# note\na: 1\nb: {c: x}\n")
     assert opened(original(ours, "rotate")).data == {"a": 1, "b": {"c": "x"}}
+
+
+@pytest.mark.parametrize("plain", [b"a=1\r\nb=2\r\n", b"a=1\nb_unencrypted=2\r\n"])
+def test_carriage_returns_that_the_original_has_kept_survive_a_rotation_and_an_edit(plain: bytes) -> None:
+    ours = opened(original(plain, "encrypt", "dotenv", "--age", RECIPIENTS[0]), "dotenv")
+    assert original(ours.rotated(ours.metadata, ENTROPY, CLOCK), "decrypt", "dotenv") == plain
+    assert opened(ours.changed(ours.plain + b"c=3\n", ENTROPY, CLOCK), "dotenv").plain == plain + b"c=3\n"
