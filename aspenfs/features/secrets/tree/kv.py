@@ -228,8 +228,11 @@ class KvSecretsView(EngineView, WrittenView):
             if not writes:
                 return VersionFile(value.content, number)
             if not flags & os.O_TRUNC:
-                return SecretWriter(self._writers, self._writing(who, secret, number), value.content)
-        return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new))
+                writing = self._writing(who, secret, number)
+                return SecretWriter(self._writers, writing, value.content).join(flags, number)
+        return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new)).join(
+            flags, newest
+        )
 
     def _writing(self, who: Authorizer, secret: str, *versions: Any) -> Writing:
         identity = who.identity
@@ -268,7 +271,7 @@ class KvSecretsView(EngineView, WrittenView):
         overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
         return SecretWriter(
             self._writers, self._writing(who, secret, None if overwrites else newest, newest, True)
-        )
+        ).join(flags, newest)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         secret = secret_of(path)

@@ -83,19 +83,22 @@ class PlainKeysView(EngineView, WrittenView):
         value = b""
         if access != os.O_RDONLY:
             await who.check(SecretsOperation.UPDATE, self._policy_path(key))
+        if access == os.O_WRONLY and self._writers.of(self.mount, key, who) and self.keys.get(key) is None:
+            return await self._writer(who, key, flags, None)  # its creator has not stored it yet
         if access != os.O_WRONLY or not flags & os.O_TRUNC:
             found = await who.request(SecretsOperation.READ, self._policy_path(key))
             value = SecretValue.of_fields(found.data or {}).content
         if access == os.O_RDONLY:
             return FrozenFile(value)
-        return await self._writer(who, key, None if flags & os.O_TRUNC else value)
+        return await self._writer(who, key, flags, None if flags & os.O_TRUNC else value)
 
-    async def _writer(self, who: Authorizer, key: str, value: bytes | None) -> SecretWriter:
+    async def _writer(self, who: Authorizer, key: str, flags: int, value: bytes | None) -> SecretWriter:
         """Returns an open file that begins with `value`, or that empties the key."""
         writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
+        newest = await self.newest(key)
         if value is None:
-            writing = writing._replace(emptied_at=await self.newest(key))
-        return SecretWriter(self._writers, writing, value or b"")
+            writing = writing._replace(emptied_at=newest)
+        return SecretWriter(self._writers, writing, value or b"").join(flags, newest)
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         """Opens a new key, which is stored on close. As in kv/, it is created at once with O_EXCL or without
@@ -109,11 +112,11 @@ class PlainKeysView(EngineView, WrittenView):
         is_deferred = flags & (os.O_TRUNC | os.O_EXCL) == os.O_TRUNC
         if not (exists or is_deferred) and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
             await self.store(who, key, b"", None)
-            return await self._writer(who, key, b"")
+            return await self._writer(who, key, flags, b"")
         await who.check(
             SecretsOperation.UPDATE if exists else SecretsOperation.CREATE, self._policy_path(key)
         )
-        return await self._writer(who, key, None)
+        return await self._writer(who, key, flags, None)
 
     async def newest(self, key: str) -> int:
         record = self.keys.get(key)

@@ -1,8 +1,9 @@
-"""Secrets and keys that are open for writing. Each has its own copy of the value, which is stored as a whole.
+"""Secrets and keys that are open for writing. Each has a copy of the value, which is stored as a whole.
 
 The ledger must hold no value. So a handover passes the copies on by another way, and a crash loses them.
 """
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
@@ -76,6 +77,10 @@ class SecretWriter(DraftFile):
 
     _opener: Opener
     _place: Any
+    is_appender = is_shared = False
+    version = -1  # the newest at its open, or the last that was stored from its buffer
+    former_buffer = 0  # identifies its buffer in the previous daemon
+    stored_by_other: bytes | None = None  # that version, if one of `_sharers` has stored it
 
     def __init__(self, writers: OpenWriters, writing: Writing, content: bytes = b"") -> None:
         super().__init__(Buffer(content, writing.bytes_max), is_changed=writing.emptied_at is not None)
@@ -87,19 +92,55 @@ class SecretWriter(DraftFile):
         self._place, self._opener = place, opener
         return self
 
+    def join(self, flags: int, version: int) -> "SecretWriter":
+        """Shares one buffer with the files that its thread has opened on the same version, if either appends.
+        With a copy each, `>s 2>>s` would keep only one of the two streams.
+        """
+        own, self.is_appender, self.version = self.writing, bool(flags & os.O_APPEND), version
+        for other in reversed(self._writers) if own.pid else ():
+            at = other.writing
+            if other is self or at[:4] != own[:4] or other.version != version or not other.buffer.is_whole:
+                continue
+            if flags & os.O_TRUNC:
+                if other.is_appender and (at.is_new or other.draft_size is None):
+                    other.buffer, other.writing = self.buffer, own
+                    self.is_shared = other.is_shared = True
+            elif self.is_appender:
+                self.buffer, self.writing, self._is_changed = other.buffer, at, False
+                self.is_shared = other.is_shared = True
+                break
+        return self
+
+    def _sharers(self) -> list["SecretWriter"]:
+        return [one for one in self._writers if one.buffer is self.buffer and one is not self]
+
+    def discard(self) -> None:
+        if self._is_changed and self._sharers():
+            self.buffer.refuse(errors.Lost("a write to this file has failed: write it again"))
+        super().discard()
+
+    async def flush(self, thread: int = 0) -> None:
+        if self.is_shared and self._is_changed:  # the error may have gone to the other file
+            self.buffer.check()
+
     async def check_write(self) -> None:
         view, who = await self._opener()
         view.check_write(who, self.writing.name)
 
     async def store(self, content: bytes) -> None:
         (view, who), writing = await self._opener(), self.writing
+        stored, self.stored_by_other = self.stored_by_other, None
+        if stored == content and self.version == await view.newest(writing.name):
+            return
         is_emptied = not content and writing.seen is None and writing.emptied_at is not None
         if is_emptied and await view.newest(writing.name) != writing.emptied_at:
             return  # the truncation came first
         number = await view.store(who, writing.name, content, writing.seen)
-        self.writing = writing._replace(
-            seen=None if writing.seen is None else number, emptied_at=None, is_new=False
-        )
+        for one in (self, *self._sharers()):
+            # An append must not replace a version that somebody else writes later.
+            seen = None if one.writing.seen is None and not one.is_appender else number
+            one.writing = one.writing._replace(seen=seen, emptied_at=None, is_new=False)
+            one.version, one.stored_by_other = number, None if one is self else content
 
     async def release(self) -> None:
         try:
@@ -132,12 +173,17 @@ class SecretWriter(DraftFile):
             "writing": self.writing,
             "content": content,
             "changed": self._is_changed,
+            "shared": (id(self.buffer), self.is_appender, self.version),
         }
 
     @classmethod
     def adopt(cls, writers: OpenWriters, description: dict[str, Any]) -> "SecretWriter":
         writer = cls(writers, Writing(*description["writing"]), description["content"] or b"")
         writer._is_changed = description["changed"]
+        writer.former_buffer, writer.is_appender, writer.version = description.get("shared", (0, False, -1))
+        for other in writers:
+            if other is not writer and other.former_buffer == writer.former_buffer != 0:
+                writer.buffer, writer.is_shared, other.is_shared = other.buffer, True, True
         if description["content"] is None:
             writer.buffer.refuse(errors.Lost("a write to this file has failed: write it again"))
         return writer

@@ -451,3 +451,22 @@ def test_a_secret_that_requires_check_and_set_is_edited_but_not_replaced() -> No
 def test_threads_that_have_ended_are_not_taken_for_one_process() -> None:
     beyond_pid_max = 1 << 23
     assert not same_process(beyond_pid_max, beyond_pid_max + 1)
+
+
+@pytest.mark.parametrize("path", ["secret/a", "keys/a"])
+@pytest.mark.parametrize("old", [b"", b"old "])
+@pytest.mark.parametrize("modes", ["wa", "aw", "aa"])
+def test_two_redirections_of_a_process_keep_both_streams(path: str, old: bytes, modes: str) -> None:
+    async def main(root: User) -> None:
+        if old:
+            await root.write(path, old)
+        flags = {"w": REPLACE, "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND}
+        files = [(mode, await root.open(path, flags[mode])) for mode in modes]
+        for mode, file in sorted(files, key=lambda one: one[0] == "a"):
+            file.appends = mode == "a"
+            await file.write(0, mode.encode())
+        for _, file in files:
+            await file.release()
+        assert await root.read(path) == (b"wa" if "w" in modes else old + b"aa")
+
+    as_root(main)
