@@ -498,11 +498,13 @@ class AccessCore:
         """
         await self.store.barrier()
         opened, caller = await self._prepared(), CallerCredentials(shown, remote=remote)
-        token = await opened.tokens.own(await self._identify(opened, caller, is_use=False))
+        token = await opened.tokens.own(identity := await self._identify(opened, caller, is_use=False))
         if (pause_s := repetition_due_s(token, self.clock.time_ns())) > 0:
             return shown, pause_s
         with await self._admission(caller, SecretsOperation.UPDATE, token.path) as entry:
-            return await opened.logins.repeat(entry, token, remote), 0
+            successor = await opened.logins.repeat(entry, token, await opened.tokens.own_id(identity), remote)
+            await self._identify(opened, caller, is_use=False)  # a revocation meanwhile has missed it
+            return successor, 0
 
     async def revoke_own(self, identity: CallerIdentity) -> None:
         """Revokes a caller's token and audits that, whatever its policies. Raises like `revoke-self`."""

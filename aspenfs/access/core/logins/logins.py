@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import cast
 
 from aspenfs import errors
@@ -19,7 +20,7 @@ from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import JSON, NO_DATA, NOBODY, CallerIdentity, SecretsRequest, SecretsResponse
-from aspenfs.access.core.tokens.token_rows import Token
+from aspenfs.access.core.tokens.token_rows import FIRST_TOKEN, Token
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.seams import Clock
 from aspenfs.state_machine.store import Store
@@ -68,13 +69,18 @@ class Logins:
         login = await self._method(mount).login(request)
         return await self._issue(entry, mount, login, f"{mount.path}/{request.path}", request.caller.remote)
 
-    async def repeat(self, entry: AuditScope, token: Token, remote: str) -> str:
-        """Repeats the login by password that has made `token`, and returns the new token."""
+    async def repeat(self, entry: AuditScope, token: Token, id_: str, remote: str) -> str:
+        """Repeats the login by password that has made `token`, and returns the new token. Revoking the first
+        token of such a series revokes the others.
+        """
         found = await self._mounts.find(token.path)
         if found is None or not isinstance(method := self._mounts.engine(found[0]), PasswordUsers):
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
         try:
-            response = await self._issue(entry, found[0], await method.repeat(token), token.path, remote)
+            login, first = await method.repeat(token), token.login.get(FIRST_TOKEN, f"{id_}.{token.accessor}")
+            if token.accessor:  # a batch token has none, and cannot be revoked
+                login = replace(login, renewal={**login.renewal, FIRST_TOKEN: first})
+            response = await self._issue(entry, found[0], login, token.path, remote)
         except LoginRefusal as refusal:
             entry.add(reason=str(refusal))
             raise errors.InvalidArgument(f"{refusal}: log in again") from None

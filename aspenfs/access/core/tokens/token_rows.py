@@ -5,6 +5,7 @@
     child/PARENT/ID         the index of children, which are revoked with their parent
     expiry/SECONDS-ID       the index by expiry time, for `tidy`
     personal/ENTITY/ID      the index of tokens with a scope, which have no parent
+    successor/FIRST/ID      the index of tokens that replace a stream's first; FIRST is its ID.ACCESSOR
     personal-made           rewritten with each of those, so that their number can be bounded
     ended/ID                a revocation in progress: the token's children and leases may still exist
     orphaning/ID            a revoke-orphan in progress: the token may still have children
@@ -42,6 +43,7 @@ SPENT: Final = -1  # the value of `uses` once the last use has begun
 LAST_USE_S: Final = 60  # how long the request with the last use can still look its token up
 TOKENS_KEPT: Final = 10_000  # parsed ones
 ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generate-root; no cutoff applies
+FIRST_TOKEN: Final = "first"  # in `Token.login` of a repeated login
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 # Release 0.2.0 cannot read these fields, so a row has them only if they are set.
@@ -274,6 +276,22 @@ class TokenRows:
             left += self._children(batch)
         await self._finish(gone)
 
+    async def revoke_successors(self, *, shown: str = "", accessor: str = "") -> bool:
+        """Revokes the tokens that streams have got in place of this one, which may have expired long ago.
+        Returns whether there were any.
+        """
+        done: set[str] = set()
+        while firsts := self._storage.names("successor/"):  # again, since a stream may just have got another
+            name = accessor or await self._digests.of(shown)
+            own = (first for first in firsts if name in first.rstrip("/").rsplit(".", 1))
+            if not (
+                ids := {id_ for first in own for id_ in self._storage.names(f"successor/{first}")} - done
+            ):
+                break
+            await self.revoke(*sorted(ids))
+            done |= ids
+        return bool(done)
+
     async def void_below(self, prefix: str) -> Cutoff:
         """Invalidates, with one commit, all tokens created at or below `prefix`, and their descendants.
 
@@ -413,8 +431,10 @@ def _packed(token: Token) -> bytes:
 
 
 def _links(id_: str, token: Token) -> list[str]:
-    """Returns the names of a token's index rows: by parent or entity, and by expiry time."""
+    """Returns the names of a token's index rows: by parent, entity or first token, and by expiry time."""
     links = [f"child/{token.parent}/{id_}"] if token.parent else []
+    if first := token.login.get(FIRST_TOKEN):
+        links.append(f"successor/{first}/{id_}")
     if token.scope:
         links.append(_personal(token.identity) + id_)
     if token.expires_ns:

@@ -334,6 +334,9 @@ class Tokens:
         """Returns the caller's own token. Raises AccessDenied like `_own`."""
         return (await self._own(caller)).token
 
+    async def own_id(self, caller: CallerIdentity) -> str:
+        return (await self._own(caller)).id
+
     async def _named(self, data: JSON) -> tuple[StoredToken | None, str]:
         shown = clean(fields.text(data, "token", ""))
         if not shown:
@@ -457,11 +460,12 @@ class Tokens:
 
     async def _revoke(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         if path == "revoke-accessor":
-            if (named := await self._rows.by_accessor(_accessor(data))) is None:
-                return SecretsResponse(status=200, warnings=["No token found with this accessor"])
-            await self._rows.revoke(named.id)
-            return DONE
-        found = await self._own(caller) if path == "revoke-self" else (await self._named(data))[0]
+            if (named := await self._rows.by_accessor(_accessor(data))) is not None:
+                await self._rows.revoke(named.id)
+            if await self._rows.revoke_successors(accessor=_accessor(data)) or named is not None:
+                return DONE
+            return SecretsResponse(status=200, warnings=["No token found with this accessor"])
+        found, shown = (await self._own(caller), "") if path == "revoke-self" else await self._named(data)
         _need_service(found, "revoked")
         if path == "revoke-orphan":
             if found is None:
@@ -469,6 +473,7 @@ class Tokens:
             await self._rows.revoke_orphan(found)
         elif found is not None:
             await self._rows.revoke(found.id)
+        await self._rows.revoke_successors(shown=shown, accessor=found.token.accessor if found else "")
         return DONE
 
     # --- answers ---

@@ -215,3 +215,24 @@ def test_a_stream_stays_logged_in_while_its_token_and_its_password_hold(quick, k
             await stay(second)
 
     run(main)
+
+
+@pytest.mark.parametrize("by", ["token", "accessor"])
+@pytest.mark.parametrize("replacements", [1, 3])
+def test_revoking_the_first_token_of_a_stream_revokes_its_successors(quick, by, replacements):
+    async def main():
+        secrets, caller = await prepared(ttl="60s"), FAR._replace(stays_logged_in=True)
+        stay = partial(secrets.core.stay_logged_in, remote=FAR.remote)
+        log_in = partial(secrets, "update", "auth/userpass/login/ann", {"password": "right"}, caller=caller)
+        first, other = (await log_in()).auth, (await log_in()).auth
+        tokens = [first["client_token"], other["client_token"]]
+        for _ in range(replacements):
+            secrets.clock.advance_ms(55_000)
+            tokens = [(await stay(token))[0] for token in tokens]
+        path, field = ("revoke", "client_token") if by == "token" else ("revoke-accessor", by)
+        await secrets("update", f"auth/token/{path}", {by: first[field]})
+        with pytest.raises(errors.AccessDenied):
+            await stay(tokens[0])
+        assert (await stay(tokens[1]))[0] == tokens[1]
+
+    run(main)
