@@ -250,6 +250,28 @@ def test_a_transaction_compares_many_keys(etcd):
     assert [set(one) for one in answers] == [{"header", "succeeded", "responses"}, {"header"}]
 
 
+def test_a_page_of_a_large_range_shows_only_the_earlier_writes_of_its_transaction(etcd):
+    etcd("kv/txn", success=[put(f"page/{one}", "old") for one in range(10, 80)])
+    page = {"request_range": {"key": "page/", "range_end": "page0", "limit": 1}}
+    delete = {"request_delete_range": {"key": "page/1"}}
+    for operations, expected in [
+        ([page, put("page/1", "a"), page, put("page/0", "b"), page], ["old 70", "a 71", "b 72"]),
+        ([page, delete], ["b 72"]),
+        ([page, delete], ["b 71"]),
+    ]:
+        ranges = (one.get("response_range") for one in etcd("kv/txn", success=operations)["responses"])
+        assert [f"{one['kvs'][0]['value']} {one['count']}" for one in ranges if one] == expected
+
+
+def test_a_transaction_does_not_load_the_values_of_a_range_that_it_counts(etcd):
+    etcd("kv/txn", success=[put(f"heavy/{one}", "x" * 14_000) for one in range(70)])
+    etcd("kv/txn", success=[put(f"heavy/a{one}", "x" * 500_000) for one in range(2)])
+    etcd.put("heavy/b", "x" * 500_000)
+    count = {"request_range": {"key": "heavy/", "range_end": "heavy0", "count_only": True}}
+    done = etcd("kv/txn", success=[put("light"), *[count] * 120])  # together more than a response may have
+    assert done["responses"][-1]["response_range"]["count"] == "73"
+
+
 def test_the_probes_answer(etcd):
     for path, text in ("/readyz", "ok\n"), ("/livez?verbose", "[+]serializable_read ok\nok\n"):
         with closing(etcd.connect()) as connection:

@@ -3,6 +3,9 @@
 Most transactions become one of the store, with the same compares and branches. The others are *planned*: the
 server reads what their compares depend on, chooses the branches, and sends the chosen operations with
 compares that hold while the keys that it read are unchanged. If those fail, it plans again.
+
+The store reads a range whole. So if a transaction wants only a page, the names or the count of a large range,
+that is read from the history after the commit.
 """
 
 from collections import defaultdict
@@ -20,6 +23,7 @@ from aspenfs.state_machine.levels import LARGE_TXNS
 
 RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
 _CHOSEN_KEYS_MAX: Final = 512  # each takes a request to the daemon
+_WHOLE_KEYS_MAX: Final = 64  # of a range that a transaction reads whole although it needs only a part
 _ROW_BYTES: Final = 300  # of memory for a row, beside its key and value
 
 
@@ -44,6 +48,7 @@ class _Outcome(NamedTuple):
     header: Any
     rows: dict[int, list[Row]]
     counts: Sequence[Any]
+    deferred: dict[int, Any]  # the responses to `_Plan.partial`
 
 
 _Respond = Callable[[_Outcome], Any]  # builds a ResponseOp
@@ -56,10 +61,30 @@ class _Plan:
         self.revision, self.is_read_only = revision, is_read_only
         self.guards: list[dict[str, Any]] = []
         self.operations: list[dict[str, Any]] = []
+        self.partial: dict[int, Any] = {}  # the requests for a part of a large range, by operation
 
     def add(self, op: str, **fields: Any) -> int:
         self.operations.append({"op": op, **fields})
         return len(self.operations) - 1
+
+    def writes_into(self, request: Any) -> list[int]:
+        """Returns the numbers of the operations that may change the range of a request."""
+        keys, found = span(request.key, request.range_end), []
+        for number, one in enumerate(self.operations):
+            if one["op"] in ("put", "delete_range"):
+                other = span(one["key"], b"") if one["op"] == "put" else one
+                start = max(keys["start"], other["start"])
+                if all(not end or start < end for end in (keys["end"], other["end"])):
+                    found.append(number)
+        return found
+
+    def defer_ranges(self) -> None:
+        """Leaves the `partial` ranges to the history. That lacks the state between two writes."""
+        for number, request in list(self.partial.items()):
+            if (writes := self.writes_into(request)) and writes[0] < number < writes[-1]:
+                del self.partial[number]
+            else:
+                self.operations[number] |= span(request.key, b"")  # so the others keep their numbers
 
 
 def _is_read_only(txn: Any) -> bool:
@@ -141,7 +166,7 @@ class KeyService:
         then, else_ = _Plan(), _Plan()
         if_so = [await self._add(then, one) for one in request.success]
         if_not = [await self._add(else_, one) for one in request.failure]
-        succeeded, outcome = await self._commit(compares, then.operations, else_.operations)
+        succeeded, outcome = await self._commit(compares, then, else_)
         responses = [respond(outcome) for respond in (if_so if succeeded else if_not)]
         return pb.TxnResponse(header=outcome.header, succeeded=succeeded, responses=responses)
 
@@ -152,27 +177,44 @@ class KeyService:
             _, newest = await self._read(span(b"\0", b""), 0, serializable=serializable)
             plan = _Plan(newest["revision"], is_read_only=is_read_only)
             respond = await self._add_txn(plan, request)
-            succeeded, outcome = True, _Outcome(self._link.header(plan.revision), {}, ())
+            succeeded, outcome = True, _Outcome(self._link.header(plan.revision), {}, (), {})
             if plan.operations:
-                succeeded, outcome = await self._commit(plan.guards, plan.operations, [])
+                succeeded, outcome = await self._commit(plan.guards, plan, _Plan())
             if succeeded:
                 response = respond(outcome).response_txn
                 response.header.CopyFrom(outcome.header)
                 return response
         raise EtcdError(StatusCode.ABORTED, "aspenfs: the keys of this transaction change too often")
 
-    async def _commit(self, compares: list[Any], then: list[Any], else_: list[Any]) -> tuple[bool, _Outcome]:
-        if max(len(compares), len(then), len(else_)) > TXN_OPS_MAX:
+    async def _commit(self, compares: list[Any], then: _Plan, else_: _Plan) -> tuple[bool, _Outcome]:
+        if max(len(compares), len(then.operations), len(else_.operations)) > TXN_OPS_MAX:
             raise unimplemented(f"a transaction that takes more than {TXN_OPS_MAX} compares or operations")
+        then.defer_ranges()
+        else_.defer_ranges()
         found = _Rows()
         result = await self._link.call(
             "etcd.txn",
-            {"compares": compares, "then": then, "else": else_},
+            {"compares": compares, "then": then.operations, "else": else_.operations},
             lambda item: found.add(item["records"], item["response"]),
         )
+        ran = then if result["succeeded"] else else_
+        deferred = {number: await self._deferred_range(ran, number, result) for number in ran.partial}
         return result["succeeded"], _Outcome(
-            self._link.header(result["revision"]), found.of, result["responses"]
+            self._link.header(result["revision"]), found.of, result["responses"], deferred
         )
+
+    async def _deferred_range(self, plan: _Plan, number: int, result: Any) -> Any:
+        request, revision = plan.partial[number], result["revision"]
+        is_changed_later = any(
+            plan.operations[one]["op"] == "put" or result["responses"][one]["count"]
+            for one in plan.writes_into(request)
+            if one > number
+        )
+        try:
+            return await self._range(request, revision - 1 if is_changed_later else revision)
+        except errors.AspenError as error:  # its own code would mean that nothing was written
+            text = f"aspenfs: the transaction ran at revision {revision}, but its range is unread: {error}"
+            raise EtcdError(StatusCode.UNKNOWN, text) from None
 
     # --- planning ---
 
@@ -192,10 +234,15 @@ class KeyService:
         if request.revision > 0 or plan.is_read_only:
             read = await self._range(request, request.revision if request.revision > 0 else plan.revision)
         else:
-            number = plan.add("range", **span(request.key, request.range_end))
+            keys = span(request.key, request.range_end)
+            number = plan.add("range", **keys)
+            if request.range_end and (request.limit > 0 or request.keys_only or request.count_only):
+                _, counted = await self._read(keys, 0, rows=0, serializable=True)
+                if counted["count"] > _WHOLE_KEYS_MAX:
+                    plan.partial[number] = request
 
         def respond(outcome: _Outcome) -> Any:
-            response = read
+            response = outcome.deferred.get(number) if read is None else read
             if response is None:
                 response = requests.range_response(request, outcome.rows[number], len(outcome.rows[number]))
             response.header.CopyFrom(outcome.header)
