@@ -18,7 +18,7 @@ from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.symlinks import as_regular_file
-from aspenfs.state_machine.types import Record, delete, update
+from aspenfs.state_machine.types import EQUAL, Compare, Record, compare_mod_revision, delete, update
 
 MOUNT: Final = EngineMount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 
@@ -49,20 +49,26 @@ class PlainKeys:
         """Yields what follows `prefix` in the keys, up to and with the next '/', from `first` on."""
         return raw_names(self._store, KEYS + prefix, KEYS + prefix + first)
 
-    async def write(self, path: str, value: bytes) -> None:
+    async def write(self, path: str, value: bytes, seen: int | None = None) -> int:
+        """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent."""
         if not path:
             raise errors.InvalidArgument("a key needs a name")
         if len(value) > limits.VALUE_BYTES_MAX:
             raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
         key = _key(path)
-        await self._change(update(key, value, 0, as_regular_file(self._store, key)))
+        unchanged = [] if seen is None else [compare_mod_revision(key, EQUAL, seen)]
+        return await self._change(update(key, value, 0, as_regular_file(self._store, key)), unchanged)
 
     async def delete(self, path: str) -> None:
         await self._change(delete(_key(path)))
 
-    async def _change(self, operation: tuple[object, ...]) -> None:
-        result = await self._store.txn([], [operation])
+    async def _change(self, operation: tuple[object, ...], compares: Sequence[Compare] = ()) -> int:
+        result = await self._store.txn([*compares], [operation])
+        if not result.succeeded:
+            await self._store.barrier()
+            raise errors.Conflict("the key has changed since it was opened")
         await self._store.committed(result.revision)
+        return result.revision
 
     # --- Engine ---
 
@@ -83,7 +89,9 @@ class PlainKeys:
                     raise errors.NotFound
                 return SecretsResponse(data=SecretValue(RAW, record.value).fields())
             case SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                await self.write(path, _value_in(request.data))
+                seen = request.data.cas if isinstance(request.data, StoredFields) else None
+                revision = await self.write(path, _value_in(request.data), seen)
+                return DONE if seen is None else SecretsResponse(version=revision)
             case SecretsOperation.DELETE:
                 await self.delete(path)
         return DONE

@@ -180,7 +180,7 @@ class KvSecretsView(EngineView, WrittenView):
     async def names(self, who: Authorizer, path: str) -> NamePager:
         field = await self._field(path)
         if field is not None:
-            who.require(SecretsOperation.READ, self._data(field[0]))
+            await who.check(SecretsOperation.READ, self._data(field[0]))  # their names are part of the value
             return fixed_names(sorted(field[2]))
         who.require(SecretsOperation.LIST, self._directory(path))
         return partial(self._listed, path)
@@ -261,10 +261,20 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.AccessDenied("a field is read-only: write the whole secret")
         return secret_of(path)
 
+    async def _keep_fields(self, path: str) -> None:
+        """Refuses a new name among the fields of a secret, such as an editor's file: it would hide them all.
+
+        A plain file has no fields of its own, so `sudoers.d/` can be copied beside `sudoers`.
+        """
+        field = await self._field(_parent(path).rstrip("/"))
+        if field is not None and field[2].keys() - {"value", "encoding"}:
+            raise errors.AccessDenied("the fields are read-only: write the whole secret")
+
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         """Opens a new secret for writing. It is stored when the file is closed; until then only its creator
         sees it.
         """
+        await self._keep_fields(path)
         secret = await self._changeable(path)
         newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
@@ -287,6 +297,7 @@ class KvSecretsView(EngineView, WrittenView):
             await who.check(SecretsOperation.CREATE, self._data(path))
         if self._has_below(path):  # or it raises NameTooLong
             return
+        await self._keep_fields(path)
         if len(self._empty) >= (most := CLIENT_EMPTY_MAX if self._is_client else EMPTY_MAX):
             raise errors.NoSpace(f"{most} directories of secrets are empty: write something into them")
         self._empty[path] = None
@@ -304,6 +315,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def remove(self, who: Authorizer, path: str) -> None:
         await who.request(SecretsOperation.DELETE, self._data(await self._changeable(path)))
+        self._writers.removed(self._mount, secret_of(path), who)
 
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Writes the secret's value as a new version of the target, then deletes the source. Editors save
@@ -315,9 +327,11 @@ class KvSecretsView(EngineView, WrittenView):
         if self._has_below(path) or self._has_below(new_path):
             raise errors.NotSupported("directories of secrets cannot be renamed")
         who.require(SecretsOperation.DELETE, self._data(secret))
-        value, _ = await self.read(who, secret)
+        await self._keep_fields(new_path)
+        value, version = await self.read(who, secret)
         if target != secret:
-            await self.write(who, target, value, None)
+            number = await self.write(who, target, value, None)
+            self._writers.renamed(self._mount, (secret, version), (target, number), who)
             await who.request(SecretsOperation.DELETE, self._data(secret))
 
 

@@ -80,7 +80,7 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         key, access = key_of(path), flags & os.O_ACCMODE
-        value = b""
+        value, seen = b"", await self.newest(key)
         if access != os.O_RDONLY:
             await who.check(SecretsOperation.UPDATE, self._policy_path(key))
         if access == os.O_WRONLY and self._writers.of(self.mount, key, who) and self.keys.get(key) is None:
@@ -90,14 +90,15 @@ class PlainKeysView(EngineView, WrittenView):
             value = SecretValue.of_fields(found.data or {}).content
         if access == os.O_RDONLY:
             return FrozenFile(value)
-        return await self._writer(who, key, flags, None if flags & os.O_TRUNC else value)
+        return await self._writer(who, key, flags, None if flags & os.O_TRUNC else value, seen)
 
-    async def _writer(self, who: Authorizer, key: str, flags: int, value: bytes | None) -> SecretWriter:
-        """Returns an open file that begins with `value`, or that empties the key."""
+    async def _writer(
+        self, who: Authorizer, key: str, flags: int, value: bytes | None, seen: int = 0
+    ) -> SecretWriter:
+        """Returns an open file that begins with the `value` of revision `seen`, or that empties the key."""
         writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
         newest = await self.newest(key)
-        if value is None:
-            writing = writing._replace(emptied_at=newest)
+        writing = writing._replace(emptied_at=newest) if value is None else writing._replace(seen=seen)
         return SecretWriter(self._writers, writing, value or b"").join(flags, newest)
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
@@ -111,8 +112,13 @@ class PlainKeysView(EngineView, WrittenView):
             raise errors.AlreadyExists(path)
         is_deferred = flags & (os.O_TRUNC | os.O_EXCL) == os.O_TRUNC
         if not (exists or is_deferred) and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
-            await self.store(who, key, b"", None)
-            return await self._writer(who, key, flags, b"")
+            try:
+                seen = await self.store(who, key, b"", 0)
+            except errors.Conflict:  # another host was first
+                if flags & os.O_EXCL:
+                    raise errors.AlreadyExists(path) from None
+                return await self.open(who, path, flags)
+            return await self._writer(who, key, flags, b"", seen)
         await who.check(
             SecretsOperation.UPDATE if exists else SecretsOperation.CREATE, self._policy_path(key)
         )
@@ -123,10 +129,10 @@ class PlainKeysView(EngineView, WrittenView):
         return 0 if record is None else record.mod_revision
 
     async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
-        await who.request(
-            SecretsOperation.UPDATE, self._policy_path(name), SecretValue(RAW, content).fields()
-        )
-        return await self.newest(name)
+        fields = SecretValue(RAW, content).fields()
+        fields.cas = seen
+        response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
+        return response.version or await self.newest(name)
 
     def check_write(self, who: Authorizer, name: str) -> None:
         if not who.may(SecretsOperation.CREATE, self._policy_path(name)):
@@ -134,6 +140,7 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def remove(self, who: Authorizer, path: str) -> None:
         await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
+        self._writers.removed(self.mount, key_of(path), who)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         key = key_of(path)

@@ -39,7 +39,7 @@ class Writing(NamedTuple):
 
     `seen` is the version from which its content was read: if another has been written since, storing raises
     Conflict. `emptied_at` is the version at its truncation, until something is stored. `is_new` means that
-    the value does not exist yet.
+    the value does not exist yet. `name` is empty once the file is removed, and then nothing is stored.
     """
 
     mount: str
@@ -67,6 +67,20 @@ class OpenWriters(list["SecretWriter"]):
 
     def of(self, mount: str, name: str, who: Authorizer) -> list["SecretWriter"]:
         return [one for one in self if one.writing[:3] == (mount, name, who.identity.uid)]
+
+    def removed(self, mount: str, name: str, who: Authorizer) -> None:
+        """Keeps the user's open files from bringing back a value that it has removed or replaced."""
+        for one in self.of(mount, name, who):
+            one.writing = one.writing._replace(name="", is_new=False)
+
+    def renamed(self, mount: str, old: tuple[str, int], new: tuple[str, int], who: Authorizer) -> None:
+        """Makes the user's open files follow a value from one name and version to another."""
+        self.removed(mount, new[0], who)
+        for one in self.of(mount, old[0], who):
+            seen = one.writing.seen
+            if seen is not None:
+                seen = new[1] if seen == old[1] else 0  # an outdated edit still conflicts
+            one.writing = one.writing._replace(name=new[0], seen=seen, emptied_at=None, is_new=False)
 
 
 Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
@@ -125,10 +139,13 @@ class SecretWriter(DraftFile):
 
     async def check_write(self) -> None:
         view, who = await self._opener()
-        view.check_write(who, self.writing.name)
+        if self.writing.name:
+            view.check_write(who, self.writing.name)
 
     async def store(self, content: bytes) -> None:
         (view, who), writing = await self._opener(), self.writing
+        if not writing.name:
+            return
         stored, self.stored_by_other = self.stored_by_other, None
         if stored == content and self.version == await view.newest(writing.name):
             return

@@ -1,0 +1,88 @@
+"""What is written goes to the name that its file has then, and neither hides nor undoes another value."""
+
+import os
+
+import pytest
+
+from aspenfs import errors
+from tests.features.secrets.tree.user import REPLACE, as_root
+from tests.support.secrets.memory_trail import Trail
+
+
+@pytest.mark.parametrize("path", ["secret/a", "keys/a"])
+def test_a_removed_file_does_not_come_back_at_its_close(path):
+    async def main(root):
+        user = await root.other({"secret/data/a": "create update delete", "keys/a": "create update delete"})
+        file = await user.open(path, REPLACE)
+        await user.unlink(path)
+        await file.check_write()
+        await file.write(0, b"scratch")
+        await file.release()
+        with pytest.raises(errors.NotFound):
+            await root.stat(path)
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("flags", [REPLACE, os.O_RDWR | os.O_CREAT | os.O_EXCL])
+def test_an_open_file_follows_its_rename(flags):
+    async def main(root):
+        await root.write("secret/a", b"old")
+        replaced, file = await root.open("secret/a", REPLACE), await root.open("secret/new", flags)
+        await file.write(0, b"head")
+        await file.commit()
+        await root.rename("secret/new", "secret/a")
+        for one, content in ((file, b"tail"), (replaced, b"late")):
+            await one.write(4, content)
+            await one.release()
+        assert await root.read("secret/a") == b"headtail"
+        with pytest.raises(errors.NotFound):
+            await root.stat("secret/new")
+
+    as_root(main)
+
+
+def test_no_new_file_hides_the_fields_of_a_secret():
+    async def main(root):
+        await root.write("secret/db", b'{"user": "ann", "pin": "1"}')
+        await root.write("secret/sudoers")
+        for change, *paths in (
+            (root.write, "secret/db.d/.pin.swp"),
+            (root.mkdir, "secret/db.d/old"),
+            (root.rename, "secret/sudoers", "secret/db.d/pin"),
+        ):
+            with pytest.raises(errors.AccessDenied):
+                await change(*paths)
+        await root.write("secret/sudoers.d/ann")
+        assert await root.read("secret/db.d/user") == b"ann"
+
+    as_root(main)
+
+
+def test_a_listing_of_fields_is_audited_as_a_read():
+    async def main(root):
+        await root.write("secret/db", b'{"user": "ann"}')
+        trail = root.api.core.audit = Trail()
+        await root.tree.list_unaudited((await root.stat("secret/db.d")).ino)
+        assert await root.names("secret/db.d") == ["user"]
+        assert trail.take() == [("read", "ok", 0)]
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_an_edit_of_a_key_does_not_undo_a_later_write(exists):
+    async def main(root):
+        if exists:
+            await root.write("keys/a")
+        file = await root.open("keys/a", os.O_RDWR | os.O_CREAT)
+        for content in (b"1", b"2"):
+            await file.write(0, content)
+            await file.commit()
+        await root.api("update", "keys/a", {"value": "faster"})
+        await file.write(1, b"slower")
+        with pytest.raises(errors.Conflict):
+            await file.release()
+        assert await root.read("keys/a") == b"faster"
+
+    as_root(main)
