@@ -43,13 +43,15 @@ class ClusterUnseal:
 
     async def unseal(self, share: bytes) -> Mapping[str, Mapping[str, Any]]:
         """Submits a share to every other member. Returns `sealed`, `progress` and an error `cause` by member
-        name.
+        name, and `refused` if the shares are the cause.
         """
         found: dict[str, Mapping[str, Any]] = {}
         for node, name in sorted(self.names().items()):
             try:
                 status = await self._peers.request(node, KIND, {"key": share}, timeout_s=_ANSWER_S)
                 found[name] = {"sealed": status["sealed"], "progress": status["progress"], "cause": ""}
+            except (errors.AccessDenied, errors.InvalidArgument) as error:
+                found[name] = {"sealed": True, "progress": 0, "cause": str(error), "refused": True}
             except errors.AspenError as error:
                 found[name] = {"sealed": True, "progress": 0, "cause": str(error)}
         return found

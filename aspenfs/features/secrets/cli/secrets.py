@@ -6,10 +6,10 @@ The commands that read and write secrets are in `kv.py` and `api.py`.
 import os
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from io import UnsupportedOperation
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -129,12 +129,25 @@ def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -
     while (given < status["t"]) if cluster else status["sealed"]:
         share = _next_share(given if cluster else status["progress"], status["t"])
         if share is None:
-            break
+            if given or reset:
+                break
+            raise Failure(
+                "standard input has no share, so nothing was unsealed",
+                advice="give the shares there, one a line, or run the command in a terminal",
+            )
         given += 1
         status = ask(settings, "update", "sys/unseal", {"key": share, "cluster": cluster})["data"]
     if as_json:
         print_json(status)
-        return
+    else:
+        _print_progress(status)
+    if refusing := [name for name, member in status.get("members", {}).items() if member.get("refused")]:
+        raise Failure(
+            f"the shares were refused by {', '.join(refusing)}", advice="run it again with the current shares"
+        )
+
+
+def _print_progress(status: Mapping[str, Any]) -> None:
     if status["sealed"]:
         click.echo(f"{status['progress']} of {status['t']} shares: continue with `aspen secrets unseal`")
     else:
