@@ -105,7 +105,6 @@ class Acl:
                 self._insert(self._granting, rule)
         self._rules = merged
         self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
-        self._ways = [path.split("/") for path, rule in merged.items() if not rule.allows & DENY]
         self._denied = [path.split("/") for path, rule in merged.items() if rule.allows & DENY]
 
     def capabilities(self, path: str) -> Sequence[str]:
@@ -240,7 +239,8 @@ class Acl:
         Each rule for longer paths yields one path to test, since a more specific rule may override it there.
         """
         segments = path.split("/")
-        rests = (way[len(segments) :] for way in self._ways if _leads(way, segments))
+        ways = (one.split("/") for one, rule in self._rules.items() if not rule.allows & DENY)
+        rests = (way[len(segments) :] for way in ways if _leads(way, segments))
         return any(
             self.allows(SecretsOperation.CREATE, "/".join([path, *rest]), None) for rest in rests if rest
         )
