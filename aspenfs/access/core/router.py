@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import routes
 from aspenfs.access.core.audit.acts import ActRecorder, Overflow, is_access_control
-from aspenfs.access.core.audit.details import rights_in
+from aspenfs.access.core.audit.details import details_of, rights_in
 from aspenfs.access.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
 from aspenfs.access.core.decision import UNRESTRICTED, Decision, Subject, decide
 from aspenfs.access.core.engine_types import EngineType
@@ -303,6 +303,8 @@ class AccessCore:
             response = await opened.logins.attempt(entry, target.mount, identity, answer, path, data)
         else:
             response = await target.handle(operation, data, identity)
+        if response.accessor:
+            entry.add(details=details_of({"accessor": response.accessor}))
         if path.startswith(SOURCE_PATHS) and operation not in (SecretsOperation.READ, SecretsOperation.LIST):
             await self.denials.publish()
         response = await opened.leases.begin(response, target.mount.path, path, identity)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from aspenfs import errors
-from aspenfs.access.core.audit.details import DETAILS_BYTES_MAX, SHORT_BYTES_MAX, details_of
+from aspenfs.access.core.audit.details import DETAILS_BYTES_MAX, HIDDEN, SHORT_BYTES_MAX, TOKEN, details_of
 from aspenfs.access.core.audit.records import OK, AuditRecord
 from aspenfs.access.core.decision import Act, Decision, Subject
 from aspenfs.access.core.request import SecretsOperation
@@ -65,7 +65,8 @@ class ActRecorder:
         known, act = decision.subject.identity, decision.act or Act(ACTIVITY, "")
         result = OK if decision.is_allowed else act.error or errors.AccessDenied.__name__
         ids = known.uid, known.gid, known.pid
-        access = AuditRecord(decision.action, decision.path[:_PATH_CHARS_MAX], result, 0, revision, *ids)
+        path = TOKEN.sub(HIDDEN, decision.path[:_PATH_CHARS_MAX])
+        access = AuditRecord(decision.action, path, result, 0, revision, *ids)
         details = details_of(act.params, bytes_max=DETAILS_BYTES_MAX if result == OK else SHORT_BYTES_MAX)
         access = access._replace(remote=known.remote, act=act.name, details=details)
         is_root = known.uid in (0, self._owner) or decision.subject.acl.is_root

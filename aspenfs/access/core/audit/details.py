@@ -10,7 +10,10 @@ from itertools import islice
 from typing import Any, Final
 
 HIDDEN: Final = "..."
-TOKEN: Final = re.compile(r"hv[sb]\.[\w-]{20,}")  # people paste one where a name or an accessor belongs
+# People paste these where a name or an id belongs: tokens, tickets, lines of credentials, keys and JWTs.
+TOKEN: Final = re.compile(
+    r"(hv[sb]\.|aspen(client|forward)?1-|AGE-SECRET-KEY-|eyJ[\w-]+\.eyJ[\w-]+\.)[\w-]{20,}|whsec_[\w+/]{20,}"
+)
 DETAILS_BYTES_MAX: Final = 32 * 1024  # a change of 100 refs fits
 SHORT_BYTES_MAX: Final = 1024  # where long records could displace others
 _TEXT_CHARS_MAX: Final = 2000

@@ -25,6 +25,7 @@ from aspenfs import errors
 from aspenfs.access.core.audit.chain import ChainLink
 from aspenfs.access.core.request import CallerIdentity, SecretsResponse
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.access.core.tokens.batch_tokens import is_batch
 from aspenfs.seams import Entropy
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import put
@@ -74,7 +75,10 @@ class AuditRecord(NamedTuple):
         if caller.uid is not None:
             return self
         is_inherited = caller.entity == "root" and "root" not in caller.policies  # root made it for somebody
-        return self._replace(token=caller.token, holder="" if is_inherited else caller.entity)
+        holder = "" if is_inherited else caller.entity
+        if not holder and is_batch(caller.shown):  # it has no accessor either
+            holder = caller.name
+        return self._replace(token=caller.token, holder=holder)
 
 
 class Audit(Protocol):

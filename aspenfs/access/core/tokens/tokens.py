@@ -13,7 +13,6 @@ from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.logins import addresses, names
 from aspenfs.access.core.mounts import Tuning, capped_warning
 from aspenfs.access.core.request import (
-    DONE,
     JSON,
     NOBODY,
     CallerIdentity,
@@ -393,7 +392,9 @@ class Tokens:
                 made = await self.create(
                     token, secret=secret, parent=parent if token.parent else None, commit=commit
                 )
-                return SecretsResponse(auth=made.auth, warnings=[*warnings, *made.warnings])
+                return SecretsResponse(
+                    auth=made.auth, warnings=[*warnings, *made.warnings], accessor=made.token.accessor
+                )
             except errors.AlreadyExists as error:
                 raise errors.InvalidArgument(str(error)) from None
             except errors.Conflict:
@@ -463,7 +464,7 @@ class Tokens:
             if (named := await self._rows.by_accessor(_accessor(data))) is not None:
                 await self._rows.revoke(named.id)
             if await self._rows.revoke_successors(accessor=_accessor(data)) or named is not None:
-                return DONE
+                return SecretsResponse(accessor=_accessor(data))
             return SecretsResponse(status=200, warnings=["No token found with this accessor"])
         found, shown = (await self._own(caller), "") if path == "revoke-self" else await self._named(data)
         _need_service(found, "revoked")
@@ -473,8 +474,9 @@ class Tokens:
             await self._rows.revoke_orphan(found)
         elif found is not None:
             await self._rows.revoke(found.id)
-        await self._rows.revoke_successors(shown=shown, accessor=found.token.accessor if found else "")
-        return DONE
+        accessor = found.token.accessor if found else ""
+        await self._rows.revoke_successors(shown=shown, accessor=accessor)
+        return SecretsResponse(accessor=accessor)
 
     # --- answers ---
 

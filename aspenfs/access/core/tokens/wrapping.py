@@ -7,7 +7,7 @@ unwrapped it first. The response is stored as a sealed row, named by the token's
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from aspenfs import errors
@@ -126,10 +126,11 @@ class Wrapping:
             raise errors.InvalidArgument(_INVALID)
         await self._storage.commit({place: None})
         if request.path == "unwrap":
-            return _unpacked(entry.value)
-        return await self._wrap(
-            entry.value, token.ttl_s, token.path, _unpacked(entry.value).auth, token.creator
-        )
+            response = _unpacked(entry.value)
+        else:
+            auth = _unpacked(entry.value).auth
+            response = await self._wrap(entry.value, token.ttl_s, token.path, auth, token.creator)
+        return replace(response, accessor=token.accessor)
 
     async def exists(self, path: str) -> bool:
         return True
@@ -148,7 +149,7 @@ def _shown(data: JSON, caller: CallerIdentity) -> str:
 def _packed(response: SecretsResponse) -> bytes:
     values: dict[str, Any] = asdict(response)
     del values["errors"], values["wrap_info"]  # what has them is not wrapped
-    del values["version"], values["mount_type"]  # a node of release 0.2.0 could not unwrap them
+    del values["version"], values["mount_type"], values["accessor"]  # release 0.2.0 could not unwrap them
     body = values.pop("body")
     try:
         return json.dumps({**values, "body": b64encode(body).decode() if body is not None else None}).encode()

@@ -18,7 +18,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import ADMIN, TRAILS, by_process, recorded
-from aspenfs.access.core.audit.details import TOKEN
+from aspenfs.access.core.audit.details import HIDDEN, TOKEN
 from aspenfs.access.core.decision import Act, decide
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.rows import ENTITY
@@ -58,6 +58,8 @@ class AuditQuery(NamedTuple):
             return False
         if not self.name or self.name in (record["token"], record.get("client"), record.get("entity_id")):
             return True
+        if self.name == record.get("details", {}).get("accessor"):
+            return True
         if self.ids and "entity_id" in record:  # a former holder of the name is somebody else
             return record["entity_id"] in self.ids
         if uid is not None and uid in (record["uid"], record.get("login_uid")):
@@ -81,7 +83,7 @@ def read_page(directory: Path, query: AuditQuery, before: int, count: int) -> di
     for line in reversed(lines):
         if not any(map(line.lower().__contains__, words)):  # far quicker than parsing
             continue
-        with suppress(ValueError, KeyError, TypeError):  # `aspen audit verify` reports a damaged line
+        with suppress(ValueError, KeyError, TypeError, AttributeError):  # `aspen audit verify` reports it
             record = json.loads(line)
             if record["record"] < before and query.selects(record, uid):
                 records.append(json.dumps(record | {"encrypted_path": encrypted.get(record["path"], "")}))
@@ -124,7 +126,8 @@ class AuditSearch:
         """
         core = self._core
         subject = by_process(core.local.subject(call.uid, call.gid), call.pid)
-        with recorded(subject, "cluster", Act(ADMIN, KIND, {"name": call.params.get("name")})):
+        shown = {"name": HIDDEN}  # until a record has that name: it could be a password or a token
+        with recorded(subject, "cluster", Act(ADMIN, KIND, shown)):
             if call.uid not in (0, core.owner):
                 await require_auditor(core, call, RECORDS_PATH)
             with trio.move_on_after(_BARRIER_S), suppress(errors.ClusterError):
@@ -144,6 +147,8 @@ class AuditSearch:
                         while body["before"] and body["count"]:
                             page = await self._ask(node, body)
                             body |= {"before": page["before"], "count": body["count"] - len(page["records"])}
+                            if page["records"]:
+                                shown["name"] = query.name
                             found = (readable(json.loads(text)) for text in page["records"])
                             await call.item(
                                 [json.dumps({"member": member, "trail": trail, **one}) for one in found]
@@ -155,8 +160,21 @@ class AuditSearch:
             async with trio.open_nursery() as nursery:
                 for node, member in members.items():
                     nursery.start_soon(search, node, member)
+            if shown["name"] == HIDDEN and await self._is_token(query.name):
+                raise errors.InvalidArgument(
+                    "records have a token's accessor, not the token: search for the accessor that "
+                    "`aspen secrets write auth/token/lookup token=- --field accessor` prints, or that the "
+                    "record of its revocation has"
+                )
         removed = {name for node, name in self._names().items() if node not in members}
         return {"missing": missing, "removed": sorted(removed)}
+
+    async def _is_token(self, name: str) -> bool:
+        if TOKEN.search(name):
+            return True
+        with suppress(errors.Sealed, errors.ClusterError):  # its creator may have chosen its text
+            return await self._core.opened().tokens.rows.find(name) is not None
+        return False
 
     async def _ask(self, node: int, body: Mapping[str, Any]) -> Any:
         if node == self._core.store.node_id:
@@ -167,11 +185,6 @@ class AuditSearch:
 
     def _query(self, params: Mapping[str, Any]) -> AuditQuery:
         name, index = fields.text(params, "name", ""), IdentityIndex(self._core.store)
-        if TOKEN.search(name):
-            raise errors.InvalidArgument(
-                "records have a token's accessor, not the token: search for the accessor that "
-                "`aspen secrets write auth/token/lookup token=- --field accessor` prints"
-            )
         times = fields.text(params, "since", ""), fields.text(params, "until", "") or "~"
         if not name or not (entity := index.named(ENTITY, name)):
             return AuditQuery(name, (), name, *times)

@@ -114,7 +114,9 @@ class AuditTrail:
                 raise self._refusal(error) from None
 
     def write(self, access: AuditRecord) -> None:
-        is_stranger = access.result != OK or (access.uid is None and not access.token and not access.entity)
+        # Without an act, only a request that needed a credential has details: an unwrap, or a renewal.
+        is_known = access.token or access.entity or access.holder or (access.details and not access.act)
+        is_stranger = access.result != OK or (access.uid is None and not is_known)
         if is_stranger and not self._strangers.take(self._clock.monotonic_ns()):
             self._left_out += 1
             return
