@@ -16,7 +16,6 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 import click
-import urllib3
 
 from aspenfs import errors
 from aspenfs.console.login_options import read_server_token
@@ -26,6 +25,7 @@ from aspenfs.features.forge.core.remotes import without_credentials
 from aspenfs.limits import MIB
 from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
+from aspenfs.outgoing.source_address import parse_source
 from aspenfs.outgoing.tls import client_context
 
 TOKEN_VARIABLE: Final = "GITEA_TOKEN"
@@ -56,12 +56,10 @@ class Source:
     """
 
     def __init__(self, address: str, token_file: str | None, waiting: Callable[[str], None]) -> None:
-        try:
-            url = urllib3.util.parse_url(address)
-        except ValueError:
-            url = urllib3.util.Url()
-        *prefix, owner, name = ["", "", *(url.path or "").rstrip("/").removesuffix(".git").split("/")]
-        if url.scheme not in ("http", "https") or not url.host or not owner or url.query:
+        url = parse_source(address)
+        path = (url.path or "") if url else ""
+        *prefix, owner, name = ["", "", *path.rstrip("/").removesuffix(".git").split("/")]
+        if url is None or not owner or url.query:
             raise click.UsageError("--gitea takes an address such as https://git.example.org/team/app")
         if url.auth:
             raise click.UsageError(f"give the token by --token-file or ${TOKEN_VARIABLE}, not in the address")

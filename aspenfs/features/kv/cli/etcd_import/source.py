@@ -8,13 +8,13 @@ from http.client import HTTPException
 from typing import Any, Final, NamedTuple
 
 import click
-import urllib3
 
 from aspenfs import errors
 from aspenfs.console.output import Failure
 from aspenfs.limits import MIB
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
+from aspenfs.outgoing.source_address import parse_source
 from aspenfs.state_machine.types import prefix_end
 
 PAGE_KEYS_FIRST: Final = 16  # etcd bounds a page only by its keys, so pages grow once their values are known
@@ -54,11 +54,8 @@ class SourceEtcd:
     """
 
     def __init__(self, address: str, tls: ssl.SSLContext | None, login: tuple[str, str] | None) -> None:
-        try:
-            url = urllib3.util.parse_url(address.strip())
-        except ValueError:
-            url = urllib3.util.Url()
-        if url.scheme not in ("http", "https") or not url.host or url.auth or url.request_uri != "/":
+        url = parse_source(address)
+        if url is None or url.auth or url.request_uri != "/":
             raise click.UsageError("Give one address like https://etcd.example.com:2379, without a user.")
         if url.scheme == "http" and tls is not None:
             raise click.UsageError("--ca and --cert need an address with https://.")

@@ -8,13 +8,13 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import click
-import urllib3
 
 from aspenfs import errors
 from aspenfs.console.login_options import read_server_token
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
+from aspenfs.outgoing.source_address import parse_source
 from aspenfs.outgoing.tls import client_context
 
 CONNECTIONS_MAX: Final = 8
@@ -34,8 +34,8 @@ class SourceVault:
     """
 
     def __init__(self, address: str, token: str, ca: str | None) -> None:
-        url = urllib3.util.parse_url(address.strip())
-        if url.scheme not in ("http", "https") or not url.host or url.auth:
+        url = parse_source(address)
+        if url is None or url.auth:
             raise Failure("the address is not one like https://vault.example.com:8200")
         self.address = f"{url.scheme}://{url.host}:{url.port or (443 if url.scheme == 'https' else 80)}"
         tls = client_context(ca) if url.scheme == "https" else None
