@@ -637,3 +637,12 @@ def test_by_path_a_push_closes_issues_and_an_import_does_not(site: Site) -> None
     assert says(site.mount, f"patch create {work.name} two --into one") == "3\n"
     found = [(top / "patches" / one).read_text() for one in ("2/title", "2/source", "3/base")]
     assert found == ["By file\n", "one\n", "one\n"]
+
+
+def test_no_link_is_offered_for_a_ref_that_cannot_have_the_page(site: Site) -> None:
+    address, work = site.create(files={})
+    refs = "main:refs/tags/of-a-commit", "main^{tree}:refs/tags/of-a-tree", "main:caf\udce9", "main:café"
+    git(work, "push", "origin", *refs)
+    home = site.ann.get(address).text()
+    assert ("of-a-commit" in home, "of-a-tree" in home) == (True, False)
+    assert site.ann.get(f"{address}/-/branches").text().count("New patch") == 1

@@ -5,7 +5,7 @@ Objects never change, so each result is cached for as long as a ref points to th
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -32,6 +32,7 @@ class PeeledTarget(NamedTuple):
 
     peeled: bytes
     time_s: int
+    is_commit: bool
 
 
 class PackedRefs(NamedTuple):
@@ -108,6 +109,13 @@ async def highest_tags(repository: Repository) -> Sequence[bytes]:
     return cache.highest[1]
 
 
+async def commit_tags(repository: Repository) -> Iterator[bytes]:
+    """Returns `highest_tags` without those that are known to lead to a tree or a blob."""
+    names, targets = await highest_tags(repository), _cache_of(repository).targets
+    found = ((name, targets.get(repository.refs.get(name) or b"")) for name in names)
+    return (name for name, target in found if target is None or target.is_commit)
+
+
 async def tags_of(repository: Repository, commit: bytes) -> list[bytes]:
     """Returns the refs of the tags that lead to a commit, the highest version first."""
     names, targets = await highest_tags(repository), _cache_of(repository).targets
@@ -150,12 +158,12 @@ async def _read_target(repository: Repository, identity: bytes) -> PeeledTarget:
         located = await locate(repository, bytes.fromhex(identity.decode()))
         kind = await located.type()
         if kind != TAG and (time_s or kind != COMMIT):
-            return PeeledTarget(identity, time_s)
+            return PeeledTarget(identity, time_s, kind == COMMIT)
         head = (await (await located.open()).read(0, _HEAD_BYTES)).partition(b"\n\n")[0]
         if not time_s and (date := _DATE.search(head)):
             time_s = int(date[1])
         if kind != TAG:
-            return PeeledTarget(identity, time_s)
+            return PeeledTarget(identity, time_s, kind == COMMIT)
         if (tagged := _OBJECT.match(head)) is None:
             break
         identity = tagged[1].lower()

@@ -18,7 +18,7 @@ from starlette.types import Receive, Scope, Send
 from aspenfs import errors
 from aspenfs.features.forge.core.history import GitTreeEntry
 from aspenfs.features.forge.core.names import HEADS
-from aspenfs.features.forge.core.refs.tags import highest_tags
+from aspenfs.features.forge.core.refs.tags import commit_tags
 from aspenfs.features.forge.service.git_process import Sink
 from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.pages import submodules
@@ -51,7 +51,7 @@ INERT: Final = {"content-security-policy": "default-src 'none'; style-src 'unsaf
 
 async def location_values(place: RepositoryVisit, at: CommitPath) -> dict[str, Any]:
     """Returns the template values for the path and the menu of refs at the top of a page."""
-    tags = await highest_tags(place.repository)
+    tags = await commit_tags(place.repository)
     menu = {
         title: [place.revision_of(name) for name in islice(names, _MENU_REFS)]
         for title, names in (("branches", place.repository.refs.below(HEADS)), ("tags", tags))
