@@ -210,6 +210,8 @@ async def check(repository: Repository, path: Path) -> tuple[list[str], list[str
         except (errors.InvalidArgument, errors.StorageError, errors.Stale) as error:
             if repository.lfs.find(oid) == stored:
                 damaged.append(f"error: LFS object {oid}: {error}\n")
+    if not await lacking(repository, await find_pointers(path)):
+        return damaged, []  # without the walk through all trees, which costs far more
     tips = (await _git(path, "for-each-ref", "--format=%(objectname)")).split()
     missing = await lacking(repository, await find_pointers(path, tips))
     if missing and (needed := await _missing_at_checkout(repository, path)):
