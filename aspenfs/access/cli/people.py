@@ -93,9 +93,18 @@ def _free_alias(settings: GlobalOptions, name: str) -> str:
     if entity and alias not in [f"{one['mount_accessor']}:{one['name']}" for one in entity["aliases"]]:
         advice = f"if it is the same person, run `aspen identity link {name} userpass:{name}` first"
         raise Failure(f"there is an identity {name} already", advice=advice, name="AlreadyExists")
+    if not entity and _is_folder_of_others(settings, name):
+        advice = f"if that is intended, run `aspen identity link {name} userpass:{name}` first"
+        cause = f"forge/{name}/ has repositories of others, and {name} could create more there"
+        raise Failure(cause, advice=advice, name="AlreadyExists")
     if entity and entity["disabled"]:
         raise Failure(f"{name} is disabled", advice=f"run `aspen identity enable {name}` first")
     return alias
+
+
+def _is_folder_of_others(settings: GlobalOptions, name: str) -> bool:
+    with failures(), settings.client() as client:
+        return any(name not in one["admins"] for one in client.call("forge.list", folder=name).result)
 
 
 def _exists(settings: GlobalOptions, path: str) -> bool:

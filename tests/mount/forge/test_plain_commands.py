@@ -36,6 +36,16 @@ def test_the_umask_decides_whether_a_repository_is_private(mount):
     refused(forge, "ls-remote", "u.git", uid=NOBODY)
 
 
+def test_mkdir_takes_a_mode_that_roles_can_express(mount):
+    forge = mount.mountpoint / "forge"
+    assert not run(forge, "mkdir", "-m", "700", "m700.git").returncode
+    refused(forge, "ls-remote", "m700.git", uid=NOBODY)
+    (forge / "m755.git").mkdir()
+    for mode in (0o700, 0o775):
+        with pytest.raises(PermissionError):
+            (forge / "m755.git").chmod(mode)
+
+
 def test_neither_a_pruning_fetch_nor_rm_takes_anything_from_a_patch(mount, tmp_path):
     forge, work = mount.mountpoint / "forge", make(tmp_path / "work")
     bare, patch = forge / "pruned.git", forge / "pruned/patches/1"
@@ -51,9 +61,13 @@ def test_neither_a_pruning_fetch_nor_rm_takes_anything_from_a_patch(mount, tmp_p
     git(bare, "config", "fetch.prune", "true")
     git(bare, "remote", "update")
     assert not (bare / "refs/heads/gone").exists()
+    git(bare, "branch", "extra")
+    git(forge, "-C", bare, "fetch", "--prune", work, "+refs/*:refs/*")
+    assert not (bare / "refs/heads/extra").exists()
     (patch / "state").write_text("open")  # that needs its refs
 
     assert run(forge, "rm", "-rf", "pruned").returncode
+    run(patch, "find", "title", *names, "-exec", "rm", "{}", ";")
     for name in names:
         (patch / name).unlink()
 
@@ -146,3 +160,8 @@ def test_a_user_creates_and_renames_what_the_policies_allow(own_mount):
     ]
     listed = {one["name"]: one["admins"] for one in json.loads(own_mount.aspen("forge", "list", "--json"))}
     assert listed == {"home/nobody/roots": ["root"], "team/a": ["nobody"], "team/b": ["nobody"]}
+
+    add = "aspen", "--state-dir", str(own_mount.state), "account", "add", "team"
+    assert b"forge/team/ has" in run(work, *add, **own_mount.environment).stdout
+    own_mount.aspen("identity", "link", "team", "userpass:team")
+    own_mount.aspen(*add[3:])

@@ -4,6 +4,7 @@
 
 import logging
 import os
+import re
 import shutil
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
@@ -40,6 +41,9 @@ from aspenfs.seams import Clock
 log = logging.getLogger(__name__)
 
 AT_ONCE_BYTES: Final = 1024  # a loose object of that size inflates to 1 MiB at most, and needs no thread
+_GIT_COMMAND: Final = re.compile(
+    rb"(?:[^\0]*/)?git\0(?:(?:-[cC]|--git-dir|--work-tree|--namespace)\0[^\0]*\0|-[^\0]*\0)*+([^\0]+)"
+)
 
 
 class GitHost:
@@ -58,6 +62,7 @@ class GitHost:
         self.git = RepositoryCache(directory)
         self.page_git = PageGit(self.git, 4, "pages")
         self.tracker_answers = ConcurrencyLimit(16, "commands that read issues and patches")  # in memory
+        self.tracker_shares: WeakValueDictionary[str, ConcurrencyLimit] = WeakValueDictionary()  # by person
         self.anonymous_page_git = PageGit(self.git, 2, "readers without a token")
         self.last_commits = LastCommits()
         self.indexes = SavedIndexes(directory.with_name(f"{directory.name}-indexes"))
@@ -81,6 +86,18 @@ class GitHost:
             return Path(f"/proc/{pid}/comm").read_bytes() == program[:15] + b"\n"  # the kernel keeps 15 bytes
         except OSError:
             return False
+
+    def git_command(self, pid: int) -> bytes:
+        with suppress(OSError):
+            if matched := _GIT_COMMAND.match(Path(f"/proc/{pid}/cmdline").read_bytes()):
+                return matched[1]
+        return b""
+
+    def parent_of(self, pid: int) -> int:
+        try:
+            return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+        except OSError:
+            return 0
 
     def begin_index(self, pack: Any) -> Callable[[], Awaitable[bytes]]:
         index = index_small_pack(pack)

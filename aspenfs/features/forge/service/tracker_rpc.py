@@ -40,6 +40,7 @@ from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_po
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.git_process import ConcurrencyLimit
 from aspenfs.features.forge.service.requester import Requester, known_fields
 from aspenfs.limits import CONTROL_PAGE_BYTES
 from aspenfs.text import json_bytes
@@ -51,6 +52,7 @@ ItemSink = Callable[[Any], Awaitable[None]]
 FIELD_CHARS_MAX: Final = 2_000  # of a text other than `_LONG_FIELDS`, which the tracker bounds
 NAMES_MAX: Final = 2 * LABELS_MAX  # in a list
 ANSWER_S: Final = 600  # to make an answer, which may need a copy of the repository, and to read it
+ANSWERS_MAX: Final = 8  # of one person at once: half of what the host allows
 _LONG_FIELDS: Final = ("body", "text", "message")
 
 
@@ -346,8 +348,10 @@ class TrackerMethod(NamedTuple):
         request = _Request(requester, given, sink, is_privileged=False)
         if not self.has_items:
             return await self.run(request)
+        host, share = requester.service.host, ConcurrencyLimit(ANSWERS_MAX, "of your commands")
+        share = host.tracker_shares.setdefault(requester.who.name, share)
         with trio.move_on_after(ANSWER_S):
-            async with requester.service.host.tracker_answers.take():
+            async with share.take(), host.tracker_answers.take():
                 return await self.run(request)
         raise errors.Overloaded(f"the answer was not made and read within {ANSWER_S} s")
 

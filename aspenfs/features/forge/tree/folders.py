@@ -139,6 +139,9 @@ class WritableFolder(RepositoryFolder):
         return administering(by_process(subject, caller.pid), method, params)
 
     def path_of(self, name: bytes) -> str:
+        """Raises Stale in a working directory that has moved, where a new entry would get the former name."""
+        if self.path and self._folder(self.path) is None:
+            raise errors.Stale(f"the folder {self.path} was moved or removed: change to its new path")
         return check_repository(self._below + check_repository(os.fsdecode(name)))
 
     def _keep(self, path: str, uid: int) -> bool:

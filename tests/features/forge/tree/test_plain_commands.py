@@ -189,3 +189,30 @@ async def test_a_folder_is_read_in_steps_and_again_only_after_a_change(team, tmp
         await paths.tree.prepare_listing(ino)
         assert len(paths.tree.list_names(ino, None, 100)[0]) == 2 * count
         names.assert_not_called()
+
+
+@in_team
+async def test_a_clone_is_shown_no_file_that_a_push_will_remove(team, tmp_path):
+    paths, objects = Paths(team, tmp_path), "r.git/objects"
+    before = await paths.listdir(objects)
+    await paths.mkdir(f"{objects}/tmp_objdir-incoming-a")
+    for name in ("tmp_objdir-incoming-a/one", "pack/tmp_pack_a"):
+        await paths.create(f"{objects}/{name}")
+    paths.caller = RawCaller(0, 0, 2**30, 0o022)  # a process that has exited
+    for name in (f"pack-{'a' * 40}.keep", f"pack-{'a' * 40}.pack", "tmp_pack_left"):
+        await paths.create(f"{objects}/pack/{name}")
+    assert await paths.listdir(objects) == before
+    assert await paths.listdir(f"{objects}/pack") == ["tmp_pack_left"]
+    assert await paths.listdir(f"{objects}/tmp_objdir-incoming-a") == ["one"]
+
+
+@in_team
+async def test_a_shell_in_a_moved_folder_does_not_bring_the_old_name_back(team, tmp_path):
+    paths = Paths(team, tmp_path, allow)
+    await team.forge.create("team/a", ADMIN)
+    inside = await paths.ino("team")
+    await paths.rename("team", "crew")
+    with pytest.raises(errors.Stale):
+        await paths.tree.mkdir(inside, b"b.git", 0o755, paths.caller)
+    with pytest.raises(errors.Stale):
+        await paths.tree.rename(paths.tree.root, b"r.git", inside, b"r.git", 0, paths.caller)

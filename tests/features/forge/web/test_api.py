@@ -2,6 +2,7 @@
 
 import json
 from base64 import b64decode
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -142,10 +143,11 @@ async def test_few_answers_stay_unread_and_not_for_long(team, tmp_path, monkeypa
         await trio.sleep_forever()
 
     async with trio.open_nursery() as nursery:
-        for _ in range(20):
-            nursery.start_soon(lambda: local(at, "show", never_read, number=1))
-        await trio.testing.wait_all_tasks_blocked()
-        assert unread.call_count == 16
+        for uid, total in ((54_321, 8), (54_322, 16), (54_323, 16)):
+            for _ in range(20):
+                nursery.start_soon(partial(local, at, "show", never_read, uid, number=1))
+            await trio.testing.wait_all_tasks_blocked()
+            assert unread.call_count == total
         nursery.cancel_scope.cancel()
     monkeypatch.setattr(tracker_rpc, "ANSWER_S", 0.01)
     with pytest.raises(errors.Overloaded, match="read within"):

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.repository import Repository, pack_name
 from aspenfs.features.forge.tree.bare.config import stored_settings
 from aspenfs.features.forge.tree.bare.layout import LOOSE_FILE
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFile, LocalFileTable
-from aspenfs.vfs.tree import Caller
+from aspenfs.vfs.tree import Caller, SetAttr
 
 HIDDEN_NS: Final = 60_000_000_000  # in case git dies before it writes HEAD, and its pid is unknown or reused
 _STOCK_TEMPLATE: Final = re.compile(rb"hooks/[^/]+\.sample|info/exclude")
@@ -67,6 +67,13 @@ class Creation:
         return self._is_maker(caller) or (
             self._is_makers_user(caller) and b"[remote " in stored_settings(self._repository, caller.uid)
         )
+
+    def repeats_mode(self, wanted: SetAttr, caller: Caller) -> bool:
+        """Whether this is the chmod(2) of `mkdir -m`, for a mode that has already chosen the readers."""
+        if wanted.mode is None or wanted._replace(ctime_ns=None) != SetAttr(mode=wanted.mode & 0o755):
+            return False
+        is_public = "*" in self._repository.settings.readers
+        return self._is_maker(caller) and is_public == bool(wanted.mode & stat.S_IROTH)
 
     # --- HEAD and templates ---
 

@@ -293,9 +293,16 @@ class BareDirectory(BareNode):
         lock = self.area.local.file(b"packed-refs.lock")
         is_locker = lock is not None and caller is not None and caller.pid and lock.pid == caller.pid
         found = (lock.packed if lock and is_locker else None) or await packed_refs(self.area.repository)
-        if not is_locker and self.area.hides_patches(caller):
+        if not is_locker and self._would_prune_patches(caller):
             return FixedContentFile(self.area, (PATCHES, found.digest), without_patches(found.content))
         return FixedContentFile(self.area, (b"packed-refs", found.digest), found.content)
+
+    def _would_prune_patches(self, caller: Caller | None) -> bool:
+        """Whether the caller serves a push or fetches, and so may delete refs that the other side lacks."""
+        area = self.area
+        if caller is None or not area.ref_below(PATCHES[:-1]):
+            return False
+        return area.hides_patches(caller) or area.host.git_command(caller.pid) == b"fetch"
 
     async def _lfs_object(self, path: bytes, oid: str, caller: Caller | None) -> ForgeNode:
         """Returns the node of an LFS object. A pusher's git-lfs that finds it will not upload it again."""
@@ -319,7 +326,7 @@ class BareDirectory(BareNode):
     def _ref(self, path: bytes, caller: Caller | None) -> ForgeNode:
         area = self.area
         value = area.repository.refs.get(path)
-        if value is not None and not (path.startswith(PATCHES) and area.hides_patches(caller)):
+        if value is not None and not (path.startswith(PATCHES) and self._would_prune_patches(caller)):
             return FixedContentFile(area, (path, value), value + b"\n")
         if path in area.local.made or area.ref_below(path):
             return BareDirectory(area, path)
@@ -350,7 +357,7 @@ class BareDirectory(BareNode):
         path, below, repository = self.path, self.below, self.area.repository
         if path == b"objects":
             self.area.drop_abandoned()
-        found = set(self.area.local.names(path))
+        found = self.area.local.listed(path, self.area.host.is_alive)
         found.update(made[len(below) :] for made in self.area.local.made if _is_in(made, path))
         found.update(known[len(below) :] for known in LASTING_DIRECTORIES if known and _is_in(known, path))
         if not path:
@@ -490,6 +497,10 @@ class GitDirectory(BareDirectory):
             await self.area.work.rename(name, new_name, caller)
         else:
             await super().rename(name, target, new_name, flags, caller)
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        if not self.area.creation.repeats_mode(wanted, caller):
+            await super().setattr(wanted, caller)
 
     def _check_name(self) -> None:
         settings = self.area.repository.settings

@@ -70,6 +70,12 @@ class ForgeHost(Protocol):
     def runs(self, pid: int, program: bytes) -> bool:
         """Returns whether the process runs that program; False if that cannot be determined."""
 
+    def git_command(self, pid: int) -> bytes:
+        """Returns the git command that the process runs, such as fetch; empty if it runs none."""
+
+    def parent_of(self, pid: int) -> int:
+        """Returns the pid of the process's parent; 0 if that cannot be determined."""
+
     def begin_index(self, pack: Spool) -> Callable[[], Awaitable[bytes]]:
         """Starts verifying a pack. Returns an async function that waits for the result and returns the pack's
         index.
@@ -228,6 +234,24 @@ class LocalFileTable:
 
     def names(self, path: bytes) -> set[bytes]:
         return self._below.get(path, set())
+
+    def listed(self, path: bytes, is_alive: Callable[[int], bool]) -> set[bytes]:
+        """Returns `names` without the objects in transit, which their writers find by name.
+
+        A clone by path copies all that objects/ lists, and fails if one of those files goes meanwhile.
+        """
+        names = self.names(path)
+        if not path.startswith(b"objects") or QUARANTINE.fullmatch(path):
+            return set(names)
+
+        def is_listed(name: bytes) -> bool:
+            if name.startswith(b"pack-"):
+                stem = name.partition(b".")[0]
+                return {stem + b".pack", stem + b".idx"} <= names
+            # `git repack` lists its own new packs, and `git prune` the files of dead processes.
+            return name.startswith(b".tmp-") or not is_alive(self._known[path + b"/" + name].pid)
+
+        return set(filter(is_listed, names))
 
     def make(self, path: bytes) -> None:
         self.made.add(path)

@@ -107,7 +107,11 @@ class ItemNode(BrowseNode):
         return self.item.updated_ns
 
     def removal_key(self, caller: Caller) -> Hashable:
-        return self.view.area.id, self.number, caller.uid, caller.pid
+        """Identifies one command's attempt to remove the item. find and xargs spread it over processes."""
+        host = self.view.area.host
+        parent = host.parent_of(caller.pid)
+        is_part = host.runs(parent, b"find") or host.runs(parent, b"xargs")
+        return self.view.area.id, self.number, caller.uid, parent if is_part else caller.pid
 
     def line(self, name: str, text: str) -> ForgeNode:
         """Returns a read-only file that contains `text` and a newline."""
