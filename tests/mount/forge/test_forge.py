@@ -197,8 +197,10 @@ def test_a_replaced_pack_stays_for_readers_and_not_for_a_push(mount: Mount, bare
     commit(work, "g", "more")
     git(work, "push", str(bare), "main")
     mount.aspen("forge", "gc", bare.name)
+    pack.with_suffix(".keep").touch()  # all that is left of a push when it reads its commit back
     assert pack.read_bytes().startswith(b"PACK")
     (bare / "objects/tmp_objdir-incoming-1").mkdir()
+    assert not run(bare, "cat", str(pack)).returncode
     assert not pack.exists()
 
 

@@ -347,8 +347,7 @@ class BareDirectory(BareNode):
             name = area.pack_names.get(given) or given
             stored = repository.packs.get(name)
             # A retired pack stays for readers. A push that found it would discard its own copy.
-            is_pushing = caller is not None and area.local.unfinished[caller.uid]
-            if stored is not None and not (stored.retired_ns and is_pushing):
+            if stored is not None and not (stored.retired_ns and caller and area.local.brings_pack(caller)):
                 kept = ForgeNode.kept if stored.retired_ns or name != given else LASTING
                 return StoredObjectFile(area, path, name, repository.git_objects.content(name, stored), kept)
         raise errors.NotFound(path)

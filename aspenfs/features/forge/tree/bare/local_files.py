@@ -23,7 +23,7 @@ from aspenfs.features.forge.core.refs.tags import PackedRefs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.tree.bare.layout import QUARANTINE
 from aspenfs.seams import Clock
-from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.tree import Caller, OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
 REF_FILE_BYTES_MAX: Final = 1_024  # "ref: " and the longest name
@@ -252,6 +252,18 @@ class LocalFileTable:
             return name.startswith(b".tmp-") or not is_alive(self._known[path + b"/" + name].pid)
 
         return set(filter(is_listed, names))
+
+    def brings_pack(self, caller: Caller) -> bool:
+        """Whether the caller may be about to give a pack its name.
+
+        A push with only its .keep file left has done so, and now reads packs that a merge may just replace.
+        """
+        return any(
+            local.pid == caller.pid if isinstance(local, LocalDirectory) else not name.endswith(b".keep")
+            for above in (b"objects", b"objects/pack")
+            for name in self.names(above)
+            if (local := self._known[above + b"/" + name]).uid == caller.uid
+        )
 
     def make(self, path: bytes) -> None:
         self.made.add(path)
