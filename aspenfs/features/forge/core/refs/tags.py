@@ -32,7 +32,7 @@ class PeeledTarget(NamedTuple):
 
     peeled: bytes
     time_s: int
-    is_commit: bool
+    is_commit: bool = True
 
 
 class PackedRefs(NamedTuple):
