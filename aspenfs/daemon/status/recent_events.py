@@ -13,7 +13,6 @@ from aspenfs.host.display import utc
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import EVENTS_MAX
 
-_SKIPPED_MAX: Final = 3  # polls in a row; a reader makes up for them
 _LOOK_S: Final = 0.5
 
 
@@ -49,31 +48,19 @@ class RecentEvents:
         """`status` returns the fields leader, members, problems and feature_level of the status document."""
         self._view, self._status, self._time_ns = view, status, time_ns
         self._last: StatusSummary | None = None
-        self._viewed: ObservedCluster | None = None
-        self._skipped = 0
         self.kept: list[RecentEvent] = []
 
     def for_status(self) -> list[dict[str, str]]:
         """Returns the events in the format of the status field `events`."""
-        if self._skipped:
-            self.note_changes()
         return [{"time": utc(event.time_ns), "text": event.text} for event in self.kept]
 
     async def run(self) -> None:
         """Polls the status and records its changes, until cancelled."""
         self.note_changes()
-        await poll(_LOOK_S, self._look)
-
-    def _look(self) -> None:
-        """Looks less often while all is well and the members are unchanged, since the status is costly."""
-        before, self._viewed = self._viewed, self._view()
-        self._skipped += 1
-        if before != self._viewed or self._skipped > _SKIPPED_MAX or (self._last and self._last.problems):
-            self.note_changes()
+        await poll(_LOOK_S, self.note_changes)
 
     def note_changes(self) -> None:
         """Records an event for each change in the status since the previous call."""
-        self._skipped = 0
         now = _summarize(self._view(), self._status())
         if self._last is not None:
             for text in differences(self._last, now):

@@ -2,6 +2,9 @@
 
 from typing import Any
 
+import trio
+import trio.testing
+
 from aspenfs.daemon.status.recent_events import RecentEvents
 from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.limits import EVENTS_MAX
@@ -108,10 +111,16 @@ def test_a_node_that_was_alone_joins_when_it_gets_an_address():
     assert cluster.told() == []
 
 
-def test_a_reader_gets_what_a_poll_has_skipped() -> None:
+def test_a_problem_of_half_a_second_is_recorded_without_a_reader() -> None:
     cluster = Cluster()
-    cluster.events._look()
-    cluster.status["feature_level"] = 2
-    cluster.events._look()
-    assert not cluster.events.kept
-    assert [event["text"] for event in cluster.events.for_status()] == ["feature level 2 is in force"]
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.events.run)
+            for problems in ([], [{"cause": "full"}], []):
+                cluster.status["problems"] = problems
+                await trio.sleep(0.51)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert [event.text for event in cluster.events.kept] == ["problem: full", "over: full"]
