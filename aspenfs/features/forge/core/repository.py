@@ -116,6 +116,7 @@ class Repository:
         self.objects_version = store.revision  # packs, loose or LFS objects have come or gone
         self._settings: tuple[tuple[int, int], RepositorySettings] | None = None
         self._indexes: OrderedDict[bytes, PackIndex] = OrderedDict()
+        self._last_row = b""  # the result of `find_nearby`
 
     @property
     def settings(self) -> RepositorySettings:
@@ -184,6 +185,14 @@ class Repository:
                 # The pack may have been removed while an index was read.
                 return PACK + self.id + pack if pack in self.packs else await self.find(name, without)
         return None
+
+    async def find_nearby(self, name: bytes) -> bytes | None:
+        """Is `find` for readers. It first tries the pack of the last result, which has most of a tree."""
+        pack = self._last_row.removeprefix(PACK + self.id)
+        index, stored = self._indexes.get(pack), self.packs.get(pack)
+        if index is None or stored is None or stored.retired_ns or index.find(name) is None:
+            self._last_row = await self.find(name) or b""
+        return self._last_row or None
 
     async def _has(self, pack: bytes, stored: StorageRecord, name: bytes) -> bool:
         return (await self.index(pack, stored)).find(name) is not None

@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.names import PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
@@ -18,6 +19,7 @@ from aspenfs.lru import Lru
 from aspenfs.vfs.tree import Caller
 
 RECENT_VISIT_NS: Final = 60_000_000_000
+REPEATED_NS: Final = 50_000_000  # far less than the 5 s for which the groups of the host are cached
 ACCEPTED_BYTES_MAX: Final = 500_000  # some 1,000 branches of the latest pushes
 PACK_NAMES_BYTES_MAX: Final = 100_000  # some 200 names; a library needs one only right after its push
 
@@ -58,6 +60,10 @@ class MountedRepository:
     """One repository as this mount sees it, with its host-local files.
 
     `fresh` is a barrier: it returns once this node has applied everything that was committed before the call.
+
+    One git command makes hundreds of requests. `recent` has the time until which a check of read access, or
+    its audit record, stands for the same ones after it. Any change of the store empties it, so it delays no
+    revocation.
     """
 
     def __init__(
@@ -70,7 +76,9 @@ class MountedRepository:
         owner: ApparentOwner,
         local: LocalFileTable,
         makers: dict[bytes, tuple[int, int]] | None = None,
+        recent: RevisionCache[Hashable, int] | None = None,
     ) -> None:
+        self._recent = recent
         self.forge, self.id, self.host, self.people = forge, identity, host, people
         self.fresh, self.owner, self.local = fresh, owner, local
         self.creation = Creation(forge, identity, host, {} if makers is None else makers)
@@ -97,14 +105,32 @@ class MountedRepository:
         """Records the user as the apparent owner. Raises AccessDenied if the user may not read the
         repository.
         """
-        settings = self.repository.settings
-        if not settings.may_read(self.who(user)):
-            record_read(settings.name, self.who(user), errors.AccessDenied)
-            raise errors.AccessDenied(f"{settings.name}: not a reader")
+        self.check_reader(*user)
         self.owner.visit(user)
 
+    def check_reader(self, uid: int, gid: int) -> None:
+        """Raises AccessDenied if the user may not read the repository, and Stale if it was deleted."""
+        if self._is_recent(key := (self.id, uid, gid)):
+            return
+        settings, who = self.repository.settings, self.people.who(uid, gid)
+        if not settings.may_read(who):
+            record_read(settings.name, who, errors.AccessDenied)
+            raise errors.AccessDenied(f"{settings.name}: not a reader")
+        self._note_recent(key)
+
     def record_open(self, caller: Caller) -> None:
+        if self._is_recent(key := (self.id, caller.uid, caller.gid, caller.pid)):
+            return
         record_read(self.repository.settings.name, self.people.who(caller.uid, caller.gid), pid=caller.pid)
+        self._note_recent(key)
+
+    def _is_recent(self, key: Hashable) -> bool:
+        until_ns = self._recent.get(key) if self._recent else None
+        return until_ns is not None and self.forge.clock.monotonic_ns() < until_ns
+
+    def _note_recent(self, key: Hashable) -> None:
+        if self._recent is not None:
+            self._recent.keep(key, self.forge.clock.monotonic_ns() + REPEATED_NS, self.forge.store.revision)
 
     def note_refs(self) -> None:
         """Advances `time_ns` if refs have changed since the last call."""

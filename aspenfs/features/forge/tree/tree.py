@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Any
 
 from aspenfs import errors
+from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.tree.bare.files import BareDirectory, directory_key, top_key
@@ -58,7 +59,7 @@ class ForgeTree(Tree):
         self._areas: dict[bytes, MountedRepository] = {}
         self._local_records, self._owners = mount.table("forge local files"), mount.table("forge owners")
         self._makers, self._empty_folders = mount.table("forge makers"), mount.table("forge folders")
-        self._permit = permit
+        self._permit, self._recent = permit, RevisionCache[Hashable, int](forge.store)
         workspace_of(forge).record_drafts(mount.table("forge drafts"))
         self._inodes = InodeTable[ForgeNode](self._folder(""), attrgetter("key"))
         self._has_inherited = False
@@ -77,7 +78,15 @@ class ForgeTree(Tree):
             owner = ApparentOwner(self.forge.clock.monotonic_ns, partial(self._owner_changed, identity), user)
             local = LocalFileTable(identity, self._local_records)
             area = MountedRepository(
-                self.forge, identity, self.host, self.people, self._mount.barrier, owner, local, self._makers
+                self.forge,
+                identity,
+                self.host,
+                self.people,
+                self._mount.barrier,
+                owner,
+                local,
+                self._makers,
+                self._recent,
             )
             self._areas[identity] = area
         return area

@@ -138,7 +138,7 @@ class GitObjectLocation(NamedTuple):
 
 async def locate(repository: Repository, name: bytes) -> GitObjectLocation:
     """Finds an object by its 20-byte id. Raises NotFound if the repository does not have it."""
-    row = await repository.find(name)
+    row = await repository.find_nearby(name)
     if row is None:
         raise errors.NotFound(f"there is no object {name.hex()}")
     if row.startswith(rows.LOOSE):

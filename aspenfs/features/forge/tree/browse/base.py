@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.policy import RepositorySettings
 from aspenfs.features.forge.core.ports import NO_UID, Principal
@@ -68,10 +67,10 @@ class BrowseContext:
 
     def admit(self, caller: Caller | None = None) -> None:
         """Raises AccessDenied if the caller may not read the repository, and Stale if it was deleted."""
-        settings = self.settings
-        if caller is not None and not settings.may_read(self.who(caller)):
-            record_read(settings.name, self.who(caller), errors.AccessDenied)
-            raise errors.AccessDenied(f"{settings.name}: not a reader")
+        if caller is None:
+            _ = self.settings
+        else:
+            self.area.check_reader(caller.uid, caller.gid)
 
     @contextmanager
     def recording_errors(self, uid: int) -> Iterator[None]:
