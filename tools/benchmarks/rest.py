@@ -9,33 +9,55 @@ import argparse
 import time
 from pathlib import Path
 
-from tools.harness.dispatch import ROOT
+from aspenfs.limits import HTTP_HOLDER_WAITS_MAX
+from tests.support.mount.clusters import Node
+from tools.benchmarks import http
+from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median_ratio, new_samples, report
-from tools.harness.fixtures import new_cluster
+from tools.harness.fixtures import connect, new_cluster
 
 QUICK = "--nodes 1 --seconds 0.1"
 
 
-def start(nodes: int, source: Path) -> int:
+def start(nodes: int, source: Path, streams: int) -> int:
     """Returns the pid of a new node alone, or of a follower."""
     cluster = new_cluster(nodes, source=source).start()
-    cluster[1].aspen("secrets", "init")
+    shares = cluster[1].aspen("secrets", "init")
     if nodes > 1:
-        cluster[1].aspen("secrets", "unseal", "--cluster")
+        for node in cluster:
+            node.catch_up()
+        cluster[1].aspen("secrets", "unseal", "--cluster", stdin=shares)
     leader = cluster.wait_leader()
-    return next((one for one in cluster if one is not leader), leader).pid
+    node = next((one for one in cluster if one is not leader), leader)
+    for first in range(0, streams, HTTP_HOLDER_WAITS_MAX):
+        open_streams(node, range(streams)[first : first + HTTP_HOLDER_WAITS_MAX])
+    return node.pid
+
+
+def open_streams(node: Node, numbers: range) -> None:
+    """Opens event streams with one new token, each for a prefix of its own."""
+    with connect(node) as client:
+        made = client.call("secrets.request", operation="update", path="auth/token/create", data={})
+    for number in numbers:
+        stream = http.connect(http.Way("", str(node.state / "http.sock"), ""))
+        CLEANUP.callback(stream.close)
+        headers = {"X-Vault-Token": made["auth"]["client_token"]}
+        stream.request("GET", f"/api/v1/events?prefix=kv/{number}/", headers=headers)
+        if (answer := CLEANUP.enter_context(stream.getresponse())).status != 200:
+            raise SystemExit(f"stream {number} was refused: {answer.read().decode()}")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", type=Path, metavar="DIR", help="a built checkout or an unpacked wheel")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
+    parser.add_argument("--streams", type=int, default=0, help="idle event streams on each measured node")
     parser.add_argument("--seconds", type=float, default=4, help="of each round; the first of four warms up")
 
 
 def run(arguments: argparse.Namespace) -> None:
     sources = {"% of a core": ROOT} | ({"before": arguments.against} if arguments.against else {})
     pids = {
-        (row, column): start(nodes, source)
+        (row, column): start(nodes, source, arguments.streams)
         for row, nodes in (("one node", 1), ("follower", 3))
         if arguments.nodes in (None, nodes)
         for column, source in sources.items()

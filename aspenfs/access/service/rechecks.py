@@ -5,19 +5,27 @@ request, read and write anew need no session.
 """
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from typing import Final, NoReturn
 
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.router import AccessCore, OpenSession
+from aspenfs.access.core.router import AccessCore, Authorizer, OpenSession
 
 log = logging.getLogger(__name__)
 
 PERIOD_S: Final = 2.0
 _MAJORITY_S: Final = 6.0  # without a majority, a node cannot learn of revocations; an election takes less
+_SESSIONS_A_STEP: Final = 16
+_authenticated: Final = ContextVar[dict[Hashable, Authorizer]]("authenticated")
+
+
+def authenticated() -> dict[Hashable, Authorizer]:
+    """Returns a table in which the checks of one round share their callers. Elsewhere it is always empty."""
+    return _authenticated.get({})
 
 
 async def run(core: AccessCore) -> None:
@@ -37,7 +45,15 @@ async def recheck(core: AccessCore) -> None:
         for session in core.sessions.intersection(sessions):
             session.end(error)
         return
-    for session in sessions:
+    outside = _authenticated.set({})
+    try:
+        await _check_all(core, sessions)
+    finally:
+        _authenticated.reset(outside)
+
+
+async def _check_all(core: AccessCore, sessions: list[OpenSession]) -> None:
+    for number, session in enumerate(sessions):
         try:
             if session in core.sessions:
                 await session.check()
@@ -46,7 +62,8 @@ async def recheck(core: AccessCore) -> None:
         except Exception:
             log.exception("access: the check of a session failed")
             session.end(errors.RemoteFailure("the daemon failed at a check of access; its log has the cause"))
-        await trio.lowlevel.checkpoint()
+        if not number % _SESSIONS_A_STEP:
+            await trio.lowlevel.checkpoint()
 
 
 async def catch_up(core: AccessCore) -> None:

@@ -106,11 +106,14 @@ class ApiExchange:
     ) -> Permit:
         """Checks and audits the caller, as `AccessCore.permit` does."""
         asked = self.credentials, operation, path, allows
-        return Permit(
-            await self._secrets.permit(*asked),
-            lambda: self._secrets.permit(*asked, is_repeated=True, barrier=False),
-            lambda: rechecks.catch_up(self._secrets),
-        )
+
+        async def check() -> Authorizer:
+            known, key = rechecks.authenticated(), (asked[0], self._secrets.store.revision)
+            if key not in known or not allows(known[key]):
+                known[key] = await self._secrets.permit(*asked, is_repeated=True, barrier=False)
+            return known[key]
+
+        return Permit(await self._secrets.permit(*asked), check, lambda: rechecks.catch_up(self._secrets))
 
     @asynccontextmanager
     async def lasting(self, permit: Permit) -> AsyncIterator[None]:

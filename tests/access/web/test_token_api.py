@@ -4,15 +4,18 @@ import base64
 import json
 import random
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from aspenfs import errors
 from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.access.core.request import CallerIdentity, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.service import rechecks
+from aspenfs.access.web.token_api import ApiExchange
 from aspenfs.events.core import kv_events
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.stream import EventStream
@@ -21,6 +24,7 @@ from aspenfs.features.cluster_status.web import metrics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.web import api
 from aspenfs.state_machine.types import put
+from aspenfs.web.connection import HttpPeer
 from aspenfs.web.server import HttpServer
 from tests.support.secrets.cores import Secrets
 from tests.support.topics.lone_node import Node
@@ -315,3 +319,22 @@ async def test_metrics_need_a_token_that_may_read_them(world):
     await world.revoke(scraper)
     for token in ("", world.worker, scraper):
         assert (await world.ask(token, "metrics"))[0] == 403
+
+
+@in_world
+async def test_streams_of_one_token_share_its_recheck_but_not_their_rights(world):
+    core, allowed = world.secrets.core, {"a", "b", "c"}
+    headers = [(b"x-vault-token", world.worker.encode())]
+    scope = {"path": "", "headers": headers, "state": {"client": SimpleNamespace(peer=HttpPeer())}}
+    permit = partial(ApiExchange(core, scope, None, None).permit, SecretsOperation.READ, "events/")
+    permits = [await permit(lambda _, name=name: name in allowed) for name in "abc"]
+    allowed.remove("c")
+
+    async def check_all():
+        for one in permits:
+            await one.check()
+
+    with pytest.raises(errors.AccessDenied):
+        async with rechecks.lasting(core, check_all):
+            await rechecks.recheck(core)
+    assert permits[0].authorizer is permits[1].authorizer
