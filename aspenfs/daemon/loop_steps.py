@@ -1,7 +1,8 @@
 """Measures the steps of the daemon's event loop, and logs the request behind a long one.
 
 A step is the time between two polls, during which no new request is read. It is elapsed time, so it includes
-waits for the disk and for a CPU. The loop only reads the clock; a thread samples the stack of a long step.
+waits for the disk and for a CPU. The loop keeps postponing a timer. If that expires, a thread samples the
+stack.
 """
 
 import logging
@@ -17,12 +18,14 @@ import trio
 
 from aspenfs.control.protocol import ControlRequest
 from aspenfs.fuse import tap, waiting
+from aspenfs.host.kernel_timer import KernelTimer
 from aspenfs.host.polling import current_poller
 
 log = logging.getLogger(__name__)
 
 LONG_S: Final = 0.05  # such steps are counted
 _SAMPLE_S: Final = 0.25
+_POSTPONE_S: Final = 0.15  # the shared timer wakes the loop again before _SAMPLE_S are over
 LOGGED_S: Final = LONG_S + _SAMPLE_S  # such a step has been sampled; an election can begin at 0.7 s
 _LOG_PAUSE_S: Final = 10.0  # unless a step is the longest so far
 _FUNCTIONS_MAX: Final = 12  # in one line of the log
@@ -32,6 +35,8 @@ class LoopSteps:
     def __init__(self) -> None:
         self._began_s, self._longest_s, self._long, self._logged_at_s = math.inf, 0.0, 0, -math.inf
         self._sample = math.nan, ""  # the beginning of a step, and what it was doing
+        self._timer: KernelTimer | None = None
+        self._postponed_s = -math.inf
 
     def figures(self) -> dict[str, float]:
         return {"loop_longest_step_seconds": round(self._longest_s, 4), "loop_long_steps_total": self._long}
@@ -40,15 +45,24 @@ class LoopSteps:
         """Measures the running loop until cancelled."""
         if (poller := current_poller()) is None:
             return
-        poller.on_wait, ended = self.note_wait, threading.Lock()
-        with ended:  # a timed wait costs less on a lock than on an event
-            arguments = threading.get_ident(), ended
-            threading.Thread(target=self._watch, args=arguments, name="loop-steps", daemon=True).start()
+        poller.on_wait, self._timer = self.note_wait, (timer := KernelTimer())
+        arguments = threading.get_ident(), timer
+        sampler = threading.Thread(target=self._watch, args=arguments, name="loop-steps", daemon=True)
+        sampler.start()
+        try:
             await trio.sleep_forever()
+        finally:
+            self._timer = None
+            timer.set(0)
+            sampler.join()
+            timer.close()
 
     def note_wait(self, from_s: float, until_s: float) -> None:
         """Ends a step where the loop has begun to wait, and begins the next."""
         began_s, self._began_s = self._began_s, until_s
+        if until_s - self._postponed_s > _POSTPONE_S and self._timer is not None:
+            self._postponed_s = until_s
+            self._timer.set(_SAMPLE_S)
         step_s = from_s - began_s
         if step_s > LONG_S:
             self._long += 1
@@ -59,8 +73,9 @@ class LoopSteps:
         if step_s > self._longest_s:
             self._longest_s = step_s
 
-    def _watch(self, thread: int, ended: threading.Lock) -> None:
-        while not ended.acquire(timeout=_SAMPLE_S):
+    def _watch(self, thread: int, timer: KernelTimer) -> None:
+        while self._timer is timer:
+            timer.wait()
             began_s = self._began_s
             if monotonic() - began_s > LONG_S and self._sample[0] != began_s:
                 frame = sys._current_frames().get(thread)  # noqa: SLF001 – documented

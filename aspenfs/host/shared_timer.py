@@ -6,10 +6,12 @@ than asked for. Use `trio.sleep` where a minimum matters.
 """
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import trio
+
+from aspenfs.host.kernel_timer import run_with_pauses
 
 TICKS_PER_S: Final = 12  # divides 0.25 s, and a tick is shorter than the shortest period, 0.1 s
 _running: Final = trio.lowlevel.RunVar["SharedTimer | None"]("shared timer", None)
@@ -20,7 +22,7 @@ Check = Callable[[], object]
 async def poll(period_s: float, check: Check | None = None) -> None:
     """Calls `check` every `period_s` until it returns a true value; without one, waits for one period.
 
-    Raises what `check` raises. `check` may run in another task. Periods above a second, and all periods in a
+    Raises what `check` raises. `check` may run outside a task. Periods above a second, and all periods in a
     loop without a `SharedTimer`, get a timer of their own.
     """
     timer = _running.get()
@@ -60,7 +62,7 @@ class SharedTimer:
     def start(self) -> None:
         """Serves `poll` until the running loop ends."""
         _running.set(self)
-        trio.lowlevel.spawn_system_task(self._run)
+        trio.lowlevel.spawn_system_task(run_with_pauses, self._ticks())
 
     async def wait(self, ticks: int, check: Check | None) -> None:
         self._add(waiter := _Waiter(ticks, check), _tick())
@@ -72,10 +74,10 @@ class SharedTimer:
         # Checks drift to the multiples of their period: together they find the CPU's caches warm.
         self._due[now + waiter.ticks - bool(now % waiter.ticks)].append(waiter)
 
-    async def _run(self) -> None:
+    def _ticks(self) -> Iterator[float]:
         now = _tick()
         while True:
-            await trio.sleep_until((now + 1) / TICKS_PER_S)
+            yield (now + 1) / TICKS_PER_S - trio.current_time()
             now = _tick()
             for tick in [tick for tick in self._due if tick <= now]:
                 for waiter in self._due.pop(tick):

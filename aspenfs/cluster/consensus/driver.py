@@ -10,7 +10,7 @@ the loop replaces as a whole.
 
 import logging
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol, cast
 
 import msgpack
@@ -29,6 +29,7 @@ from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.cluster.wal.syncer import Syncer
+from aspenfs.host.kernel_timer import run_with_pauses
 from aspenfs.host.shared_timer import poll
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
 from aspenfs.state_machine import commands, levels
@@ -187,12 +188,16 @@ class Consensus:
             if self.replica.alone:
                 await poll(_IDLE_TICK_SECONDS, lambda: not self.replica.alone)
             else:
-                due = trio.current_time() + TICK_MS / 1000
-                while self.replica.is_deferring and trio.current_time() + RAFT_DEFER_MS / 1000 < due:
-                    await trio.sleep(RAFT_DEFER_MS / 1000)
-                    self._guarded(self.replica.send_deferred)
-                await trio.sleep_until(due)
-                self._guarded(self.replica.tick)
+                await run_with_pauses(self._ticks())
+
+    def _ticks(self) -> Iterator[float]:
+        while not self.replica.alone:
+            due = trio.current_time() + TICK_MS / 1000
+            while self.replica.is_deferring and trio.current_time() + RAFT_DEFER_MS / 1000 < due:
+                yield RAFT_DEFER_MS / 1000
+                self._guarded(self.replica.send_deferred)
+            yield due - trio.current_time()
+            self._guarded(self.replica.tick)
 
     def _guarded(self, act: Callable[[], object]) -> None:
         """Runs one turn of the replica. Any exception stops the node, since the turn may be half done."""

@@ -30,6 +30,7 @@ Effects = Sequence[tuple[bytes, Record | None]]
 _APPLY, _SYNC, _SEAL, _RELEASE, _STOP = range(5)
 _STEP_EFFECTS = 512  # evicted in one go: about 0.2 ms of the loop
 _BATCH_BYTES_MAX = 16 * MIB  # of values in one transaction
+_RELEASE_CALLS = 8  # after so many calls of `request_release` without a commit, one in so many counts
 _RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # pauses between attempts on a full disk
 
 
@@ -59,7 +60,7 @@ class Applier:
         self._backlog: deque[tuple[int, Effects]] = deque()
         self._checkpoints: deque[int] = deque()  # entries with which a batch ends
         self._queue: SimpleQueue[int] = SimpleQueue()  # wakes the thread: _APPLY to _STOP
-        self._requested = 0
+        self._requested = self._idle_calls = 0
         self._is_release_requested = False
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -85,7 +86,7 @@ class Applier:
     def request(self, index: int) -> None:
         """Requests that the entries up to `index`, which are committed, be applied."""
         if index > self._requested:
-            self._requested = index
+            self._requested, self._idle_calls = index, 0
             self._queue.put(_APPLY)
 
     def request_sync(self) -> None:
@@ -101,6 +102,9 @@ class Applier:
 
     def request_release(self) -> None:
         """Requests that free pages be returned to the file system, if that is worthwhile."""
+        self._idle_calls += 1
+        if self._idle_calls > _RELEASE_CALLS and self._idle_calls % _RELEASE_CALLS:
+            return  # waking the thread is a tenth of what a node at rest costs
         if not self._is_release_requested:
             self._is_release_requested = True
             self._queue.put(_RELEASE)
