@@ -294,7 +294,7 @@ ABSENT_NAMES_MAX = 65_536  # recent negative entries tracked for the kernel; bey
 NOTIFY_PENDING_MAX = 65_536  # queued cache invalidations; beyond it all known inodes are invalidated instead
 LISTING_NAMES_MAX = 262_144  # sorted names cached for readdir, of all directories; some 80 bytes each
 LISTING_STRETCH_NAMES_MAX = 131_072  # names cached by one pass over a directory; a larger one needs several
-LISTING_STEP_NAMES = 1_024  # names that such a pass handles before it yields to other tasks: some 3 ms
+LISTING_STEP_NAMES = 256  # names that such a pass handles before it yields to other tasks: 1 to 8 ms
 
 # --- quotas and the trash ---
 QUOTA_AHEAD_SHARE = 16  # a node's uncommitted growth, invisible to other nodes, is at most 1/N of a quota

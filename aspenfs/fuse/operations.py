@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 
 Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
 DIRENTPLUS_BYTES_MIN: Final = 160  # linux/fuse.h, struct fuse_direntplus and a short name
+FORGETS_A_STEP: Final = 256  # a kernel that is short of memory sends tens of thousands in one request
 DOTS: Final = 2  # . and .. come before a directory's own entries, at positions 1 and 2
 FUSEError = pyfuse3.FUSEError
 # linux/fuse.h. Of struct fuse_read_in and fuse_write_in what comes first; fuse_open_out.open_flags lies at
@@ -234,7 +235,9 @@ class Operations(pyfuse3.Operations):
         return entry
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
-        for inode, count in inode_list:
+        for number, (inode, count) in enumerate(inode_list):
+            if number and not number % FORGETS_A_STEP:
+                await trio.lowlevel.cancel_shielded_checkpoint()
             try:
                 self.fs.inodes.forget(inode, count)
             except Exception:

@@ -57,7 +57,7 @@ def keys(node: Node, scaled: Scaled) -> Iterator[str]:
 
 def files(node: Node, scaled: Scaled) -> Iterator[str]:
     yield f"mkdir files/many && cd files/many && seq {len(scaled(10_000))} | xargs touch"
-    yield f"head -c {len(scaled(100))}M /dev/urandom > files/large"
+    yield f"dd if=/dev/urandom of=files/large bs=1M count={len(scaled(100))} status=none"
     yield from ("ls -l files/many", "aspen snapshot create files", "ls -l .snapshots/files/files/many")
     yield "rm -r files/many files/large"
 
@@ -87,8 +87,7 @@ def topics(node: Node, scaled: Scaled) -> Iterator[str]:
         with Client(str(node.state)) as client:
             for _ in scaled(count):
                 client.topic(name).publish(*batch)
-        yield f"aspen topic consume {name}"
-    yield "ls -lR topics/large"  # listing all the small messages would take minutes
+        yield from (f"aspen topic consume {name}", f"ls -lR topics/{name}")
 
 
 def cluster(node: Node, scaled: Scaled) -> Iterator[str]:
@@ -126,10 +125,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     node, rows = new_cluster(1).start()[1], {}
+    began_s = time.monotonic()
     for tree in arguments.only:
         for command in TREES[tree](node, lambda count: range(max(1, round(count * arguments.scale)))):
             name = command.replace(AS_USER, "with many rules:").rpartition("| ")[2]
             rows[name] = measure(node, command)
-            print(f"{name}: {rows[name]['stall ms']:.0f} ms", file=sys.stderr)
+            elapsed_s = time.monotonic() - began_s
+            print(f"{elapsed_s:3.0f} s  {name}: {rows[name]['stall ms']:.0f} ms", file=sys.stderr)
     report(arguments, "command", rows)
     print(*(line for line in node.new_log().splitlines() if "slow step" in line), sep="\n")

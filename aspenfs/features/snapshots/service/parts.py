@@ -25,4 +25,5 @@ def make_tree(resources: Resources) -> SnapshotsTree:
         files.live_reader(resources),
         None if filesystem is None else filesystem.coherence,
         resources.mount,
+        yield_to_loop=resources.chunks.yield_to_loop,
     )

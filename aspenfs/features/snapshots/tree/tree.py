@@ -32,6 +32,7 @@ from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, Tree
 
 TOP, STEM, LINK = b"top", b"stem", b"link"  # the kinds of places besides those of the parts
 _FIRST_INO: Final = 2
+_FOUND_A_STEP: Final = 32  # names of a listing; each needs several reads of the history
 _FILES: Final = b"files"  # the kind whose keys are the numbers of live inodes
 
 
@@ -217,7 +218,9 @@ class SnapshotsTree(Tree):
         live: LiveFiles,
         coherence: Coherence | None = None,
         mount: Mount | None = None,
+        yield_to_loop: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._yield_to_loop = yield_to_loop
         self.catalog, self.makers, self.live, self.mount = catalog, makers, live, mount or Mount()
         self._coherence = coherence or Coherence()
         self.changed_ns = catalog.clock.time_ns()  # when a snapshot last came or went
@@ -355,7 +358,9 @@ class SnapshotsTree(Tree):
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
         above, found = await self._node(ino), dict[bytes, Node]()
-        for name in names:
+        for number, name in enumerate(names, 1):
+            if self._yield_to_loop is not None and not number % _FOUND_A_STEP:
+                await self._yield_to_loop()
             with suppress(errors.NotFound):
                 found[name] = await above.find(name, None)
         # Numbered after the last await: until then the kernel may forget any of them.

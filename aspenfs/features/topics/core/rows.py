@@ -5,6 +5,7 @@
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -104,6 +105,10 @@ def unpack(value: bytes) -> tuple[Any, ...]:
     return _decoded(value, lambda *fields: fields)
 
 
+# A listing, and a reader of single messages, needs the same row for each message in it.
+_unpack_segment = lru_cache(2)(unpack)
+
+
 def pack_topic(topic: TopicState) -> bytes:
     return pack(topic.id, topic.settings, [(p.first, p.end, p.size) for p in topic.partitions], topic.turn)
 
@@ -180,7 +185,7 @@ def messages(state: RowReader, span: MessageSpan, offset: int = 0) -> Iterator[S
     for key, record in state.scan(
         segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0)
     ):
-        time_ns, log_ms, entries = unpack(record.value)
+        time_ns, log_ms, entries = _unpack_segment(record.value)
         begin = int.from_bytes(key[-8:], "big") + 1 - len(entries)
         if begin > offset:
             raise damaged(f"offsets {offset} to {begin - 1} of partition {partition} are missing")

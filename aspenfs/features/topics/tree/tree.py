@@ -1,8 +1,8 @@
 """The tree topics/: its names, attributes and access checks. The open files are in the other modules.
 
-The kernel caches nothing of this tree, so a publish invalidates nothing. Mode bits cannot express a topic's
-lists of users; open(2) checks those. A file that goes on publishing or consuming ends if its opener is
-disabled or denied.
+The kernel caches only what never changes, so a publish invalidates nothing. Mode bits cannot express a
+topic's lists of users; open(2) checks those. A file that goes on publishing or consuming ends if its opener
+is disabled or denied.
 """
 
 import json
@@ -36,6 +36,12 @@ LISTED_MESSAGES_MAX: Final = 1_000
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,17}")
 _RECEIVE: Final = re.compile(rb"receive(?:-(0|[1-9][0-9]?))?")  # with the seconds to wait
 _RECEIVE_S, _RECEIVE_S_MAX = 1, 60
+# The seconds for which the kernel keeps a name and its attributes. Each path still looks its topic up.
+_CACHED_S: Final = {
+    TopicPathKind.ROOT: (1.0, 1.0),
+    TopicPathKind.TOPIC: (0.0, 1.0),
+    TopicPathKind.PARTITION: (1.0, 1.0),
+}
 
 
 class _FiguresFile(FrozenFile):
@@ -136,6 +142,9 @@ class TopicsTree(Tree):
 
     async def getattr(self, ino: int) -> Attr:
         return self._attr(self._inodes.item(ino))
+
+    def timeouts_of(self, ino: int) -> tuple[float, float] | None:
+        return _CACHED_S.get(self._inodes.item(ino).kind)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         place = self._inodes.item(ino)
