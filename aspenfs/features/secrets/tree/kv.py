@@ -94,6 +94,9 @@ class KvSecretsView(EngineView, WrittenView):
             self._empty.pop(secret, None)
         return response.version
 
+    async def content(self, who: Authorizer, name: str) -> bytes:
+        return (await self.read(who, name))[0].content
+
     async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
         return await self.write(who, name, SecretValue.of_file(content), seen)
 

@@ -86,8 +86,7 @@ class PlainKeysView(EngineView, WrittenView):
         if access == os.O_WRONLY and self._writers.of(self.mount, key, who) and self.keys.get(key) is None:
             return await self._writer(who, key, flags, None)  # its creator has not stored it yet
         if access != os.O_WRONLY or not flags & os.O_TRUNC:
-            found = await who.request(SecretsOperation.READ, self._policy_path(key))
-            value = SecretValue.of_fields(found.data or {}).content
+            value = await self.content(who, key)
         if access == os.O_RDONLY:
             return FrozenFile(value)
         return await self._writer(who, key, flags, None if flags & os.O_TRUNC else value, seen)
@@ -127,6 +126,10 @@ class PlainKeysView(EngineView, WrittenView):
     async def newest(self, key: str) -> int:
         record = self.keys.get(key)
         return 0 if record is None else record.mod_revision
+
+    async def content(self, who: Authorizer, name: str) -> bytes:
+        found = await who.request(SecretsOperation.READ, self._policy_path(name))
+        return SecretValue.of_fields(found.data or {}).content
 
     async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
         fields = SecretValue(RAW, content).fields()

@@ -6,10 +6,12 @@ The ledger must hold no value. So a handover passes the copies on by another way
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
+from aspenfs.state_machine.retry import Retry
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
@@ -24,6 +26,10 @@ class WrittenView(ABC):
     @abstractmethod
     async def newest(self, name: str, /) -> int:
         """Returns a number that rises with each version of a value; 0 if it has none."""
+
+    @abstractmethod
+    async def content(self, who: Authorizer, name: str) -> bytes:
+        """Reads the newest version. Raises NotFound or AccessDenied."""
 
     @abstractmethod
     async def store(self, who: Authorizer, name: str, content: bytes, seen: int | None) -> int:
@@ -93,6 +99,7 @@ class SecretWriter(DraftFile):
     _place: Any
     is_appender = is_shared = False
     version = -1  # the newest at its open, or the last that was stored from its buffer
+    _appended_from: int | None = None  # the offset of its unstored bytes, if it has only appended
     former_buffer = 0  # identifies its buffer in the previous daemon
     stored_by_other: bytes | None = None  # that version, if one of `_sharers` has stored it
 
@@ -111,6 +118,8 @@ class SecretWriter(DraftFile):
         With a copy each, `>s 2>>s` would keep only one of the two streams.
         """
         own, self.is_appender, self.version = self.writing, bool(flags & os.O_APPEND), version
+        if flags & (os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_RDWR) == os.O_APPEND:
+            self._appended_from = len(self.buffer)
         for other in reversed(self._writers) if own.pid else ():
             at = other.writing
             if other is self or at[:4] != own[:4] or other.version != version or not other.buffer.is_whole:
@@ -127,6 +136,17 @@ class SecretWriter(DraftFile):
 
     def _sharers(self) -> list["SecretWriter"]:
         return [one for one in self._writers if one.buffer is self.buffer and one is not self]
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        if not self.appends:
+            self._appended_from = None
+        return await super().write(offset, data)
+
+    def resize(self, size: int) -> None:
+        self._appended_from = None
+        super().resize(size)
 
     def discard(self) -> None:
         if self._is_changed and self._sharers():
@@ -152,12 +172,37 @@ class SecretWriter(DraftFile):
         is_emptied = not content and writing.seen is None and writing.emptied_at is not None
         if is_emptied and await view.newest(writing.name) != writing.emptied_at:
             return  # the truncation came first
-        number = await view.store(who, writing.name, content, writing.seen)
+        if self._appended_from is None or self.is_shared:
+            number = await view.store(who, writing.name, content, writing.seen)
+        else:
+            number = await self._append(view, who, content, content[self._appended_from :])
         for one in (self, *self._sharers()):
             # An append must not replace a version that somebody else writes later.
             seen = None if one.writing.seen is None and not one.is_appender else number
             one.writing = one.writing._replace(seen=seen, emptied_at=None, is_new=False)
             one.version, one.stored_by_other = number, None if one is self else content
+
+    async def _append(self, view: WrittenView, who: Authorizer, content: bytes, added: bytes) -> int:
+        """Stores `content`, or else `added` after a newer version: a shell would ignore Conflict at close."""
+        name, seen, retry = self.writing.name, self.writing.seen, Retry()
+        if seen is None:
+            seen = self.version
+            if seen:  # it is deleted, or somebody has created it since the kernel's lookup
+                with suppress(errors.NotFound, errors.AccessDenied):
+                    content = await view.content(who, name) + added
+        while retry.attempt():
+            try:
+                number = await view.store(who, name, content, seen)
+            except errors.Conflict as conflict:
+                seen = await view.newest(name)
+                try:
+                    content = await view.content(who, name) + added
+                except (errors.NotFound, errors.AccessDenied):
+                    raise conflict from None
+            else:
+                if not self._is_changed and not self.is_shared:
+                    self.buffer, self._appended_from = Buffer(content, self.writing.bytes_max), len(content)
+                return number
 
     async def release(self) -> None:
         try:

@@ -470,3 +470,22 @@ def test_two_redirections_of_a_process_keep_both_streams(path: str, old: bytes, 
         assert await root.read(path) == (b"wa" if "w" in modes else old + b"aa")
 
     as_root(main)
+
+
+@pytest.mark.parametrize("path", ["secret/a", "keys/a"])
+@pytest.mark.parametrize("old", [b"", b"old "])
+def test_appends_of_several_processes_are_all_stored(path: str, old: bytes) -> None:
+    async def main(root: User) -> None:
+        if old:
+            await root.write(path, old)
+        files = []
+        for _ in range(2):
+            root.pid += 1
+            files.append(await root.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND))
+        for number, file in enumerate(files * 2):
+            file.appends = True
+            await file.write(0, b"%d" % number)
+            await file.sync(False)
+        assert await root.read(path) == old + b"0123"
+
+    as_root(main)
